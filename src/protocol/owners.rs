@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use siphasher::sip::SipHasher13;
 
+use crate::base::footprint;
 use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
 
@@ -99,6 +100,23 @@ impl CoreMask {
         self.0 == 0
     }
 
+    pub(crate) const fn len(self) -> usize {
+        self.0.count_ones() as usize
+    }
+
+    pub(crate) const fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    pub(crate) const fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// Removes and returns the lowest core.
+    pub(crate) fn pop(&mut self) -> Option<CoreId> {
+        self.iter().next().inspect(|core| self.remove(*core))
+    }
+
     /// Iterates in ascending order.
     pub fn iter(self) -> impl Iterator<Item = CoreId> {
         let mut left = self.0;
@@ -107,6 +125,54 @@ impl CoreMask {
             left &= left - 1;
             Some(CoreId(lowest as u16))
         })
+    }
+}
+
+impl FromIterator<CoreId> for CoreMask {
+    fn from_iter<I: IntoIterator<Item = CoreId>>(cores: I) -> Self {
+        cores.into_iter().fold(Self::NONE, |mask, core| mask.union(Self::of(core)))
+    }
+}
+
+/// A number for each core of a set. Its size depends on the set, not on how many cores the process has.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CoreNumbers {
+    cores: CoreMask,
+    /// In ascending order of cores.
+    numbers: Box<[u64]>,
+}
+
+impl CoreNumbers {
+    pub(crate) fn new(cores: CoreMask, initial: u64) -> Self {
+        Self { cores, numbers: vec![initial; cores.len()].into() }
+    }
+
+    /// Returns the heap size in bytes for a set of `cores` cores.
+    pub(crate) const fn footprint(cores: usize) -> usize {
+        footprint::allocation(cores * size_of::<u64>())
+    }
+
+    pub(crate) fn cores(&self) -> CoreMask {
+        self.cores
+    }
+
+    fn index(&self, core: CoreId) -> Option<usize> {
+        self.cores.contains(core).then(|| CoreMask(self.cores.0 & ((1 << core.0) - 1)).len())
+    }
+
+    pub(crate) fn get(&self, core: CoreId) -> Option<u64> {
+        self.index(core).map(|index| self.numbers[index])
+    }
+
+    /// Sets a core's number. Does nothing if the core is not in the set.
+    pub(crate) fn set(&mut self, core: CoreId, number: u64) {
+        if let Some(index) = self.index(core) {
+            self.numbers[index] = number;
+        }
+    }
+
+    pub(crate) fn min(&self) -> Option<u64> {
+        self.numbers.iter().copied().min()
     }
 }
 
@@ -170,6 +236,16 @@ mod tests {
         let owners = Owners::with_keys(64, (1, 2));
         assert_eq!(owners.owner_of(*b"a name"), owners.owner_of("a name"));
         assert_ne!(owners.owner_of([0xff; 16]), owners.owner_of([0xfe; 16]));
+    }
+
+    #[test]
+    fn core_numbers_exist_only_for_the_cores_of_their_set() {
+        let mut numbers = CoreNumbers::new([0, 5, 63].map(CoreId).into_iter().collect(), 9);
+        for (core, number) in [(63, 3), (4, 1), (0, 7)] {
+            numbers.set(CoreId(core), number);
+        }
+        assert_eq!([0, 4, 5, 63].map(|core| numbers.get(CoreId(core))), [Some(7), None, Some(9), Some(3)]);
+        assert_eq!(numbers.min(), Some(3));
     }
 
     #[test]

@@ -42,6 +42,24 @@ impl<C> Paging<C> {
         self.cores.push_back((core, Some(cursor)));
     }
 
+    /// Adds a core, which is read before the others. No page may be outstanding.
+    pub(crate) fn push_first(&mut self, core: CoreId, cursor: C) {
+        if self.cores.is_empty() {
+            self.cores.reserve_exact(1);
+        }
+        self.cores.push_front((core, Some(cursor)));
+    }
+
+    /// Returns whether [`Paging::go_on`] would request a page.
+    pub(crate) fn is_due(&self) -> bool {
+        !self.awaits_drain && self.cores.front().is_some_and(|(_, cursor)| cursor.is_some())
+    }
+
+    /// Returns how many cores the queue has allocated memory for.
+    pub(crate) fn capacity(&self) -> usize {
+        self.cores.capacity()
+    }
+
     /// Moves the current core after the others. No page may be outstanding, and the next need not wait for a drain.
     pub(crate) fn rotate(&mut self) {
         self.cores.rotate_left(self.cores.len().min(1));

@@ -98,7 +98,15 @@ impl StreamCursor {
 
 fn read_number(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0_u64, |number, digit| {
-        number.checked_mul(64)?.checked_add(DIGITS.iter().position(|known| known == digit)? as u64)
+        let value = match digit {
+            b'A'..=b'Z' => digit - b'A',
+            b'a'..=b'z' => digit - b'a' + 26,
+            b'0'..=b'9' => digit - b'0' + 52,
+            b'-' => 62,
+            b'_' => 63,
+            _ => return None,
+        };
+        number.checked_mul(64)?.checked_add(value.into())
     })
 }
 
@@ -223,6 +231,7 @@ impl CursorTimeline {
     }
 
     /// Returns the cursor that precedes all events.
+    #[cfg(test)]
     pub(crate) fn beginning(&self) -> StreamCursor {
         self.cursor(self.owners.every_core().map(|_| 0))
     }
@@ -338,6 +347,16 @@ impl LiveCursor {
             *entry = arrival.max(*entry);
             self.stale |= 1 << owner.0;
         }
+    }
+
+    /// Returns the arrival number up to which the events of `owner` have been delivered.
+    pub(crate) fn arrival(&self, owner: CoreId) -> u64 {
+        self.arrivals.get(usize::from(owner.0)).copied().unwrap_or(0)
+    }
+
+    /// Returns the cursor of this timeline that precedes all events.
+    pub(crate) fn beginning(&self) -> StreamCursor {
+        StreamCursor { timeline: self.timeline, arrivals: vec![0; self.arrivals.len()].into() }
     }
 
     /// Returns a copy in which `entry` replaces the arrival numbers of some owners.

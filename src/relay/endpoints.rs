@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::base::time::Now;
-use crate::engine::service::{HttpFault, Liveness, Response, Verdict, WebSocketRules, WebSocketUpgrade};
+use crate::engine::service::{ConnId, HttpFault, Liveness, Response, Verdict, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{FRAGMENTS_MAX, Limits, PEER_SILENCE_MAX, PING_INTERVAL};
 use crate::ops::metrics;
 use crate::protocol::binding::accept_websocket;
@@ -21,7 +21,7 @@ use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::json_response;
 
 use super::stream;
-use crate::relay::reader::consumers::SubscriptionSpec;
+use crate::relay::reader::consumers::{Consumers, SubscriptionSpec};
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
 use crate::relay::stream::SubscriptionLimits;
 
@@ -114,6 +114,8 @@ pub(super) fn publish(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
 /// Builds the subscription for `GET /stream`, restricted to the token's grants, or the response that refuses it.
 pub(super) fn subscription(
     shared: &Shared,
+    consumers: &Consumers,
+    conn: ConnId,
     now: Now,
     request: &Request<'_>,
     principal: Option<&Principal>,
@@ -124,7 +126,7 @@ pub(super) fn subscription(
     if let Some(principal) = principal {
         ActivityGrants::of(principal).read.restrict(&mut spec.filter, &mut spec.ceiling);
     }
-    if shared.refuses_to_remember(spec.footprint(shared.owners.cores()).whole, now) {
+    if consumers.refuses(&spec, consumers.weigh(conn, &spec), now) {
         if spec.uses_cursors() {
             return Err(stream::retry_later(false));
         }

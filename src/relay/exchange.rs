@@ -200,15 +200,16 @@ impl Relay {
         }
     }
 
-    /// Confirms the subscriptions that all owners have registered, and starts delivery.
+    /// Confirms the subscriptions that their owners have registered, and starts delivery.
     fn confirm_subscriptions(&mut self, out: &mut dyn Outbox) {
         while let Some(sub) = self.reader.take_registered() {
             let Some(subscription) = self.reader.subscriptions().get(sub) else { continue };
             let conn = subscription.conn();
+            let is_socket = subscription.id().is_some();
             match subscription.id() {
                 Some(id) => {
                     let subscribed = message::subscribed(id);
-                    self.send_reply(out, DeferredReply::Frame(conn, subscribed));
+                    self.reader.push_frame(out, conn, &subscribed);
                 }
                 None => {
                     let interval = self.shared.limits.heartbeat_interval;
@@ -220,6 +221,9 @@ impl Relay {
                 }
             }
             self.reader.begin(out, &mut self.sent, sub);
+            if is_socket && self.parties.take_awaiting(conn) && !self.reader.pause_for_replays(conn) {
+                out.resume(conn);
+            }
         }
     }
 }

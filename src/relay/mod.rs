@@ -201,9 +201,16 @@ impl Relay {
                 Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
             }
             ActivityEndpoint::Publish => endpoints::publish(self.shared.limits.body_bytes_max, request.head),
-            // The response begins once every owner has registered the subscription.
+            // The response begins once the owners have registered the subscription.
             ActivityEndpoint::Stream => {
-                match endpoints::subscription(&self.shared, out.out().now(), request, principal) {
+                match endpoints::subscription(
+                    &self.shared,
+                    self.reader.consumers(),
+                    conn,
+                    out.out().now(),
+                    request,
+                    principal,
+                ) {
                     Ok(spec) => {
                         self.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
                         self.subscribe(out.outbox(), conn, spec);
@@ -455,9 +462,9 @@ impl Protocol for Relay {
         }
     }
 
-    fn on_drain(&mut self, _out: &mut dyn Post<RelayMail>) {
+    fn on_drain(&mut self, out: &mut dyn Post<RelayMail>) {
         self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
-        self.reader.on_drain(&mut self.sent);
+        self.reader.on_drain(out.outbox(), &mut self.sent);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_drain();
         }

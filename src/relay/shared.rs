@@ -4,6 +4,7 @@
 //! session limit exactly, without a lock or a scan (`ingest/session_cap.rs`).
 
 pub mod budgets;
+pub(crate) mod owner_status;
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -23,9 +24,10 @@ use crate::wire::json::ObjectWriter;
 use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
 use budgets::Budgets;
+use owner_status::{CacheAligned, OwnerStatus};
 
-/// The oldest tick of a core that has no sessions.
-const NO_SESSION: u64 = u64::MAX;
+/// Replays are plentiful once they use `AEP_SUBSCRIPTION_BYTES` divided by this.
+const MANY_REPLAYS_SHARE: usize = 16;
 
 /// State shared by the relays of all cores. On a reload, each core makes its own copy with the new settings.
 #[derive(Debug, Clone)]
@@ -60,14 +62,17 @@ pub struct Counts {
     /// The number of gap checks that wait for a session's next event (`reader/replay.rs`).
     pub judgements: AtomicUsize,
     /// The memory used for hellos, subscriptions and claims, limited by `AEP_SUBSCRIPTION_BYTES`.
-    remembered_bytes: AtomicUsize,
+    remembered_bytes: CacheAligned<AtomicUsize>,
+    /// The memory of replays that does not keep new subscriptions out (`reader/consumers/memory.rs`).
+    replay_bytes: CacheAligned<AtomicUsize>,
     /// Throttles the warning that this limit is reached.
     refusals: LogThrottle,
-    tick: AtomicU64,
+    /// Every core writes this for each batch.
+    tick: CacheAligned<AtomicU64>,
     /// The number of sessions minus the reserved evictions. It can be briefly negative if the memory budget evicts a
     /// session whose eviction was already reserved.
-    sessions: AtomicIsize,
-    oldest: Vec<AtomicU64>,
+    sessions: CacheAligned<AtomicIsize>,
+    owners: Box<[OwnerStatus]>,
     pub(crate) lapsed_claims: LapsedClaims,
 }
 
@@ -91,11 +96,12 @@ impl Shared {
                 streams: AtomicUsize::new(0),
                 parties: AtomicUsize::new(0),
                 judgements: AtomicUsize::new(0),
-                remembered_bytes: AtomicUsize::new(0),
+                remembered_bytes: CacheAligned(AtomicUsize::new(0)),
+                replay_bytes: CacheAligned(AtomicUsize::new(0)),
                 refusals: LogThrottle::default(),
-                tick: AtomicU64::new(1),
-                sessions: AtomicIsize::new(0),
-                oldest: (0..cores).map(|_| AtomicU64::new(NO_SESSION)).collect(),
+                tick: CacheAligned(AtomicU64::new(1)),
+                sessions: CacheAligned(AtomicIsize::new(0)),
+                owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
                 lapsed_claims: LapsedClaims::default(),
             }),
             limits,
@@ -111,13 +117,22 @@ impl Shared {
     /// Records that a hello, subscription or claim now uses `after` bytes instead of `before`. `metrics` belongs to the
     /// connection's core.
     pub fn remember(&self, metrics: &CoreMetrics, before: usize, after: usize) {
-        metrics.remembered_bytes.raise(after.saturating_sub(before) as u64);
-        metrics.remembered_bytes.lower(before.saturating_sub(after) as u64);
-        if after >= before {
-            self.counts.remembered_bytes.fetch_add(after - before, Ordering::Relaxed);
-        } else {
-            self.counts.remembered_bytes.fetch_sub(before - after, Ordering::Relaxed);
-        }
+        recount(&self.counts.remembered_bytes, metrics, before, after);
+    }
+
+    /// Records that a replay now uses `after` bytes instead of `before`. They do not keep new subscriptions out.
+    pub(crate) fn charge_replay(&self, metrics: &CoreMetrics, before: usize, after: usize) {
+        recount(&self.counts.replay_bytes, metrics, before, after);
+    }
+
+    /// Returns whether a replay that grows by `more` bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
+    pub(crate) fn replays_too_much(&self, more: usize) -> bool {
+        self.remembers_too_much(self.counts.replay_bytes.load(Ordering::Relaxed).saturating_add(more))
+    }
+
+    /// Returns whether replays use so much memory that a connection may not begin many at once.
+    pub(crate) fn has_many_replays(&self) -> bool {
+        self.counts.replay_bytes.load(Ordering::Relaxed) > self.limits.remembered_bytes_max / MANY_REPLAYS_SHARE
     }
 
     /// Returns whether `more` additional bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
@@ -130,7 +145,13 @@ impl Shared {
     /// at most once a minute.
     #[must_use]
     pub fn refuses_to_remember(&self, more: usize, now: Now) -> bool {
-        let refuses = self.remembers_too_much(more);
+        self.refuses_beyond(0, more, now)
+    }
+
+    /// Like [`Shared::refuses_to_remember`], but lets the total exceed the limit by `headroom` bytes.
+    pub(crate) fn refuses_beyond(&self, headroom: usize, more: usize, now: Now) -> bool {
+        let total = self.counts.remembered_bytes.load(Ordering::Relaxed).saturating_add(more);
+        let refuses = total > self.limits.remembered_bytes_max.saturating_add(headroom);
         if refuses && let Some(times) = self.counts.refusals.record(now) {
             warn!(
                 times,
@@ -143,7 +164,9 @@ impl Shared {
 
     #[cfg(test)]
     pub(in crate::relay) fn remembers_nothing(&self) -> bool {
-        self.counts.remembered_bytes.load(Ordering::Relaxed) == 0
+        [&self.counts.remembered_bytes, &self.counts.replay_bytes]
+            .iter()
+            .all(|bytes| bytes.load(Ordering::Relaxed) == 0)
     }
 
     /// Reserves `events` consecutive recency ticks and returns the first. Ticks order writes across all cores.
@@ -194,9 +217,13 @@ impl Shared {
 
     /// Publishes the tick of a core's least recently written session to the other cores.
     pub fn publish_oldest(&self, core: CoreId, tick: Option<u64>) {
-        if let Some(slot) = self.counts.oldest.get(usize::from(core.0)) {
-            slot.store(tick.unwrap_or(NO_SESSION), Ordering::Release);
+        if let Some(status) = self.counts.owners.get(usize::from(core.0)) {
+            status.set_oldest(tick);
         }
+    }
+
+    pub(crate) fn status(&self, owner: CoreId) -> &OwnerStatus {
+        &self.counts.owners[usize::from(owner.0)]
     }
 
     /// Returns the core that has the least recently written session, and that session's tick.
@@ -214,10 +241,20 @@ impl Shared {
     fn oldest_of(&self, eligible: impl Fn(CoreId) -> bool) -> Option<(CoreId, u64)> {
         (0u16..)
             .map(CoreId)
-            .zip(&self.counts.oldest)
+            .zip(&self.counts.owners)
             .filter(|(core, _)| eligible(*core))
-            .map(|(core, tick)| (core, tick.load(Ordering::Acquire)))
-            .filter(|(_, tick)| *tick != NO_SESSION)
+            .filter_map(|(core, status)| Some((core, status.oldest()?)))
             .min_by_key(|(_, tick)| *tick)
+    }
+}
+
+/// Changes a share of `total`, and of the core's gauge, from `before` to `after` bytes.
+fn recount(total: &AtomicUsize, metrics: &CoreMetrics, before: usize, after: usize) {
+    if after > before {
+        metrics.remembered_bytes.raise((after - before) as u64);
+        total.fetch_add(after - before, Ordering::Relaxed);
+    } else if after < before {
+        metrics.remembered_bytes.lower((before - after) as u64);
+        total.fetch_sub(before - after, Ordering::Relaxed);
     }
 }

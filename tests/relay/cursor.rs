@@ -1,5 +1,6 @@
 //! Cursor subscriptions on SSE and WebSockets, across disconnects, evictions and restarts.
 
+mod capacity;
 pub mod client;
 mod commands;
 mod progress;

@@ -32,6 +32,7 @@ use crate::relay::mail::{OwnedBatch, OwnerInput, RelayMail};
 use crate::relay::owner;
 use crate::relay::party::parties::Parties;
 use crate::relay::reader::consumers::SubscriptionSpec;
+use crate::relay::reader::registration::RequiredOwners;
 use crate::relay::reader::subscription;
 use crate::relay::shared::Shared;
 use crate::relay::{Relay, stream};
@@ -191,8 +192,19 @@ impl Relay {
         if self.cluster.as_ref().is_some_and(|cluster| waits(&cluster.link)) {
             self.fence(conn, FencedRequest::Subscription(spec));
         } else {
-            self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline());
+            self.register(out, conn, spec);
         }
+    }
+
+    fn register(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
+        let required = match self.cluster {
+            // Another relay may resume the cursor, and reports a gap if any entry precedes what it has read.
+            Some(_) if spec.uses_cursors() => RequiredOwners::All,
+            Some(_) => RequiredOwners::Watched,
+            None if self.parties.get(conn).is_some_and(|party| party.published) => RequiredOwners::Watched,
+            None => RequiredOwners::None,
+        };
+        self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);
     }
 
     /// Queues a `/history` request. In a cluster, it first waits for every event that any relay has accepted.
@@ -242,9 +254,7 @@ impl Relay {
                         let is_draining = cluster.is_draining;
                         self.refuse_fenced(out, conn, &request, is_draining);
                     }
-                    Some((_, FencedRequest::Subscription(spec))) => {
-                        self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline());
-                    }
+                    Some((_, FencedRequest::Subscription(spec))) => self.register(out, conn, spec),
                     Some((_, FencedRequest::History(request))) => self.histories.push(conn, request),
                     None => {}
                 }

@@ -98,6 +98,19 @@ impl<T: Copy + Ord> Index<T> {
         self.change(filter, target, Change::Remove);
     }
 
+    /// Inserts or removes an owner's part of a filter: the named sessions that it `owns`, or else the whole filter.
+    pub(crate) fn change_owned(&mut self, filter: &Filter, owns: impl Fn(&str) -> bool, target: T, change: Change) {
+        let Some(names) = filter.named_sessions() else { return self.change(filter, target, change) };
+        let [by_session, ..] = &mut self.attributes;
+        names.filter(|name| owns(name)).for_each(|name| by_session.change(name, target, change));
+    }
+
+    /// Returns the bytes that [`Index::change_owned`] uses for a filter on all of `cores` owners together.
+    pub(crate) fn owned_footprint(filter: &Filter, cores: usize) -> usize {
+        let entry = Buckets::<Arc<str>, T>::entry_footprint();
+        filter.named_sessions().map_or_else(|| cores * Self::footprint(filter), |names| names.count() * entry)
+    }
+
     fn change(&mut self, filter: &Filter, target: T, change: Change) {
         if filter.is_unsatisfiable() {
             return;

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use self::grants::GrantList;
 use super::event::{Attribute, Capture, Event, Scalar};
 use crate::base::footprint;
+use crate::protocol::owners::{CoreMask, Owners};
 use crate::wire::json::{self, Value};
 
 /// The set of all severities, one bit each.
@@ -170,6 +171,27 @@ impl Filter {
     pub fn admits_session(&self, session: &str) -> bool {
         self.texts(Attribute::Session).is_none_or(|any| contains_text(any, session))
             && self.grants.as_ref().is_none_or(|grants| grants.admits_session(session))
+    }
+
+    /// Returns the only sessions whose events can match, if the filter or else all of its grants name them. A name may
+    /// repeat.
+    pub(crate) fn named_sessions(&self) -> Option<impl Iterator<Item = &Arc<str>>> {
+        let own = self.texts(Attribute::Session);
+        let granted = if own.is_some() { &[] } else { self.grants.as_ref()?.entries() };
+        let lists = granted.iter().map(|grant| grant.sessions.as_ref().filter(|any| any.prefixes.is_empty()));
+        let names = own.unwrap_or_default().iter().chain(lists.clone().flatten().flat_map(Kinds::exact));
+        lists.clone().all(|any| any.is_some()).then_some(names)
+    }
+
+    /// Returns the owners whose events can match.
+    pub(crate) fn owners(&self, owners: &Owners) -> CoreMask {
+        let of_names = self.named_sessions().map(|names| names.map(|name| owners.owner_of(&**name)).collect());
+        of_names.unwrap_or_else(|| CoreMask::all(owners.cores()))
+    }
+
+    /// Returns the most owners whose events can match, however sessions are assigned to `cores` cores.
+    pub(crate) fn owners_max(&self, cores: usize) -> usize {
+        self.named_sessions().map_or(cores, |names| names.take(cores).count())
     }
 
     /// Returns the allowed values of a string attribute other than `type`, if the filter restricts it.

@@ -162,8 +162,8 @@ pub enum OwnerInput {
     },
 }
 
-/// The data that an owner needs to check a cursor subscription for gaps. It reports a gap in a [`Page`] before it
-/// confirms the registration.
+/// The data that an owner needs to check a cursor subscription for gaps. Before it confirms the registration,
+/// it sends a [`Page`] with one item if it has found a gap, or if the subscription has missed nothing.
 #[derive(Debug)]
 pub struct CursorRegistration {
     /// The subscription's filter.

@@ -30,6 +30,7 @@ use std::sync::atomic::Ordering;
 
 use crossbeam_channel::Sender;
 
+use crate::base::buckets::Change;
 use crate::base::segment_pool::SegmentPool;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::{CoreMetrics, EvictionCause};
@@ -241,7 +242,7 @@ impl Owner {
                     self.raise_arrival();
                     sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
                 }
-                OwnerInput::Withdraw { interest } => self.withdraw(from, &interest),
+                OwnerInput::Withdraw { interest } => self.change_interest(from, &interest, Change::Remove),
                 OwnerInput::ReadPage(request) => self.read_page(parser, sent, from, *request, &mut spent),
                 OwnerInput::RestoreClaims(claimant, sessions) => {
                     spent.events += sessions.len();
@@ -274,10 +275,8 @@ impl Owner {
 
     /// Records a core's new interest, if any, and confirms the subscription with the current arrival number.
     fn register(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, interest: Option<&Filter>) {
-        if let Some(filter) = interest
-            && self.shared.owners.cores() > 1
-        {
-            self.interest.insert(filter, from);
+        if let Some(filter) = interest {
+            self.change_interest(from, filter, Change::Insert);
         }
         let arrival = self.arrival;
         sent.push_back((from, RelayMail::Registered { sub, arrival }));
@@ -289,17 +288,21 @@ impl Owner {
     fn raise_arrival(&mut self) {
         let level = if self.cluster.is_some() { self.progress } else { self.shared.take_ticks(0) };
         self.arrival = self.arrival.max(level);
+        self.shared.status(self.core).publish_arrival(self.arrival);
     }
 
-    /// Reports whether a new cursor subscription has missed events that cannot be replayed.
+    /// Reports whether a new cursor subscription has missed events that cannot be replayed, or has missed nothing.
     fn check_cursor(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, cursor: &CursorRegistration) {
         self.raise_arrival();
-        if let Some(reason) = cursor.point.as_ref().and_then(|point| resume::find_gap(self.view(&cursor.filter), point))
-        {
-            let (requester, items) = (PageRequester::Subscription(sub), vec![PageItem::Gap(reason)]);
-            let page = Page { requester, next: None, arrival: self.arrival, scanned: 0, items, bytes: Vec::new() };
-            send_page(&self.shared, sent, from, page);
-        }
+        let (view, Some(point)) = (self.view(&cursor.filter), &cursor.point) else { return };
+        let item = match resume::find_gap(view, point) {
+            Some(reason) => PageItem::Gap(reason),
+            None if resume::is_up_to_date(view, point) => PageItem::Covered(self.arrival),
+            None => return,
+        };
+        let (requester, items) = (PageRequester::Subscription(sub), vec![item]);
+        let page = Page { requester, next: None, arrival: self.arrival, scanned: 0, items, bytes: Vec::new() };
+        send_page(&self.shared, sent, from, page);
     }
 
     fn view<'a>(&'a self, filter: &'a Filter) -> OwnerView<'a> {
@@ -333,9 +336,10 @@ impl Owner {
         }
     }
 
-    fn withdraw(&mut self, from: CoreId, interest: &Filter) {
-        if self.shared.owners.cores() > 1 {
-            self.interest.remove(interest, from);
+    fn change_interest(&mut self, from: CoreId, filter: &Filter, change: Change) {
+        let (core, owners) = (self.core, &self.shared.owners);
+        if owners.cores() > 1 {
+            self.interest.change_owned(filter, |session| owners.owner_of(session) == core, from, change);
         }
     }
 
@@ -508,6 +512,9 @@ impl Owner {
         let BatchInProgress { from, batch, owed, notes, interested, .. } = current;
         let OwnedBatch { batch, acknowledge, routed, .. } = *batch;
         let except = routed.map(|routed| routed.target);
+        if self.shared.owners.cores() > 1 {
+            self.shared.status(self.core).publish_batch(self.arrival, interested);
+        }
         let fanout = Arc::new(Fanout { owner: self.core, batch, arrival: self.arrival, notes, except });
         sent.extend(interested.iter().map(|core| (core, RelayMail::Fanout(Arc::clone(&fanout)))));
         if let Some(Routed { sender: (core, conn), .. }) = routed {

@@ -25,7 +25,7 @@ use crate::relay::mail::page::{
     SessionWalk,
 };
 use crate::relay::owner::directory::{Directory, Kept, SessionId};
-use crate::relay::owner::visibility::excludes_type;
+use crate::relay::owner::visibility::{candidates, excludes_type};
 
 /// The cost of skipping an event or a session, in bytes examined.
 const SKIP_COST: usize = 16;
@@ -69,6 +69,7 @@ pub fn read(
 fn ahead<'a, C: Copy>(
     walk: &'a SessionWalk<C>,
     directory: &'a Directory,
+    filter: &'a Filter,
 ) -> impl Iterator<Item = (&'a Arc<str>, Kept<'a>, Option<C>)> {
     let from = match (&walk.name, walk.at) {
         (None, _) => Bound::Unbounded,
@@ -76,7 +77,7 @@ fn ahead<'a, C: Copy>(
         (Some(begun), Some(_)) => Bound::Included(&**begun),
     };
     let at = |name| walk.at.filter(|_| walk.name.as_ref() == Some(name));
-    directory.kept(from).map(move |(name, kept)| (name, kept, at(name)))
+    candidates(directory, filter, from).map(move |(name, kept)| (name, kept, at(name)))
 }
 
 enum PhaseProgress {
@@ -181,10 +182,11 @@ impl ReplayPageReader<'_> {
 
     /// Continues the walk over all sessions. Returns `None` if no session is left.
     fn everything(&mut self, walk: &SessionWalk<ReplayCursor>) -> Option<SessionWalk<ReplayCursor>> {
-        let (name, session, at) = ahead(walk, self.directory).find_map(|(name, kept, at)| match kept {
-            Kept::Held(session, _) => Some((Arc::clone(name), session, at)),
-            Kept::Gone(_) => None,
-        })?;
+        let (name, session, at) =
+            ahead(walk, self.directory, self.writer.filter).find_map(|(name, kept, at)| match kept {
+                Kept::Held(session, _) => Some((Arc::clone(name), session, at)),
+                Kept::Gone(_) => None,
+            })?;
         if !self.writer.filter.admits_session(&name) {
             self.writer.charge_skipped(0);
             return Some(SessionWalk::behind(name));
@@ -204,7 +206,7 @@ impl ReplayPageReader<'_> {
         walk: &SessionWalk<CatchUpCursor>,
     ) -> Option<SessionWalk<CatchUpCursor>> {
         let filter = self.writer.filter;
-        let ahead = ahead(walk, self.directory).filter(|(name, ..)| filter.admits_session(name));
+        let ahead = ahead(walk, self.directory, filter).filter(|(name, ..)| filter.admits_session(name));
         let (name, at, session, note, earliest) = ahead
             .map(|(name, kept, at)| (name, kept, at.unwrap_or_else(|| CatchUpCursor::after(after))))
             .find_map(|(name, kept, at)| match kept {

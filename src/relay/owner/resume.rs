@@ -23,7 +23,7 @@ use crate::relay::mail::page::{PageItem, SessionNote};
 use crate::relay::mail::resume::{NextEvent, ResumeStage, ResumeWalk, SessionProgress, begin_round, shorten_round};
 use crate::relay::owner::directory::{Directory, Kept, SessionId};
 use crate::relay::owner::replay::ReplayPageWriter;
-use crate::relay::owner::visibility::may_know;
+use crate::relay::owner::visibility::{candidates, may_know};
 
 /// If more sessions than this have changed, a round walks over all sessions instead of sorting the changed ones.
 const CHANGED_SESSIONS_MAX: usize = if cfg!(test) { 3 } else { 256 };
@@ -57,16 +57,22 @@ impl<'a> OwnerView<'a> {
         .collect()
     }
 
-    /// Returns all buffered and evicted sessions in name order.
-    fn all(&self, from: Bound<&'a str>) -> KeptSessions<'a> {
-        Box::new(self.directory.kept(from).map(|(name, kept)| (&**name, kept)))
+    /// Returns, in name order, at least the buffered and evicted sessions that the filter admits.
+    fn admitted(&self, from: Bound<&'a str>) -> KeptSessions<'a> {
+        Box::new(candidates(self.directory, self.filter, from).map(|(name, kept)| (&**name, kept)))
+    }
+
+    /// Returns, in name order, at least the admitted sessions that have or had an event above the arrival number
+    /// `after`.
+    fn admitted_and_changed(&self, after: u64, from: Bound<&'a str>) -> KeptSessions<'a> {
+        if self.filter.texts(Attribute::Session).is_some() { self.admitted(from) } else { self.changed(after, from) }
     }
 
     /// Returns, in name order, at least the sessions that have or had an event with an arrival number above `after`.
     fn changed(&self, after: u64, from: Bound<&'a str>) -> KeptSessions<'a> {
         let directory = self.directory;
         let Some(mut names) = directory.changed_since(after, CHANGED_SESSIONS_MAX) else {
-            return self.all(from);
+            return Box::new(directory.kept(from).map(|(name, kept)| (&**name, kept)));
         };
         names.retain(|name| match from {
             Bound::Unbounded => true,
@@ -102,11 +108,13 @@ pub(super) fn find_gap(view: OwnerView<'_>, point: &ResumePoint) -> Option<GapRe
     if highest > view.arrival {
         return Some(GapReason::UnknownCursor);
     }
+    let named = view.named();
+    let lowest = named.iter().flatten().map(|name| point.after(view.core, name)).min().unwrap_or(lowest);
     let has_lost = |name: &str, kept: &Kept<'_>| {
         let evicted = marks(kept).evicted_arrival();
         evicted > lowest && evicted > point.after(view.core, name)
     };
-    let is_evicted = match view.named() {
+    let is_evicted = match named {
         Some(names) => {
             names.iter().any(|name| view.directory.find_kept(name).is_some_and(|kept| has_lost(name, &kept)))
         }
@@ -120,6 +128,16 @@ pub(super) fn find_gap(view: OwnerView<'_>, point: &ResumePoint) -> Option<GapRe
         }
     };
     (is_evicted || view.may_have_forgotten(lowest)).then_some(GapReason::Evicted)
+}
+
+/// Returns whether this owner certainly holds no event that a consumer who resumes from `point` has missed.
+pub(super) fn is_up_to_date(view: OwnerView<'_>, point: &ResumePoint) -> bool {
+    let has_newer = |name: &str| {
+        let kept = view.directory.find_kept(name);
+        matches!(kept, Some(Kept::Held(_, buffer)) if buffer.last_arrival() > point.after(view.core, name))
+    };
+    view.directory.newest_arrival() <= point.range(view.core).0
+        || view.named().is_some_and(|names| !names.into_iter().any(has_newer))
 }
 
 /// Fills a page. Returns how to continue, or `None` if the replay is over on this owner. It ends at the arrival number
@@ -175,7 +193,7 @@ impl RoundReading<'_, '_> {
         if !is_start && view.may_have_forgotten(self.walk.after.max(self.walk.reported)) {
             self.report_gap();
         }
-        for (name, kept) in view.changed(self.walk.after, done.map_or(Bound::Unbounded, Bound::Excluded)) {
+        for (name, kept) in view.admitted_and_changed(self.walk.after, done.map_or(Bound::Unbounded, Bound::Excluded)) {
             self.writer.charge_skipped(0);
             if view.filter.admits_session(name) && !self.list_session(name, &kept) {
                 self.walk.pending.clear();
@@ -271,7 +289,7 @@ impl RoundReading<'_, '_> {
             (Some(done), None) => Bound::Excluded(done),
             (Some(begun), Some(_)) => Bound::Included(begun),
         };
-        for (current, kept) in view.all(from) {
+        for (current, kept) in view.admitted(from) {
             let begun = begun.take().filter(|_| name == Some(current));
             self.writer.charge_skipped(0);
             let progress = match kept {

@@ -30,6 +30,7 @@ use crate::relay::buffer::{Marks, ScanOrder};
 use crate::relay::event::{Event, Parser};
 use crate::relay::owner::directory::Directory;
 use crate::relay::owner::{Owner, RemoteEviction};
+use crate::relay::shared::owner_status::OwnerProgress;
 use crate::wire::json::{ObjectWriter, Value, array, scan};
 
 /// Arrival numbers above this are refused, so that counting on from them cannot overflow.
@@ -86,6 +87,8 @@ impl SavedTimeline {
         for owner in owners {
             (owner.arrival, owner.timeline) = (self.arrival, Arc::clone(&timeline));
             owner.directory.forget_until(self.forgotten);
+            let progress = OwnerProgress { arrival: self.arrival, newest_event: owner.directory.newest_arrival() };
+            owner.shared.status(owner.core).publish(progress);
         }
     }
 }

@@ -13,9 +13,8 @@ use crate::relay::filter::grants::{GrantList, NO_READ};
 use crate::relay::frames::message::{self, ClientFrame};
 use crate::relay::mail::SubRef;
 use crate::relay::party::hello::Party;
-use crate::relay::reader::consumers::SubscriptionSpec;
+use crate::relay::reader::consumers::{Consumers, SubscriptionSpec};
 use crate::relay::reader::subscription::SubscriptionStart;
-use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
 use crate::relay::stream::{self, SubscriptionLimits};
 
@@ -36,7 +35,7 @@ pub enum FrameRequest {
 #[derive(Debug)]
 pub struct Requester<'a> {
     pub shared: &'a Shared,
-    pub subscriptions: &'a Subscriptions,
+    pub consumers: &'a Consumers,
     pub party: &'a Party,
     pub conn: ConnId,
     pub now: Now,
@@ -80,7 +79,7 @@ impl Requester<'_> {
 
     fn parse_subscription(&self, object: Value<'_>, id: &str) -> Result<SubscriptionSpec, Refusal<Code>> {
         let max = self.shared.limits.subscriptions_per_connection_max;
-        if self.subscriptions.consumer(self.conn).is_some_and(|consumer| consumer.subs().len() >= max) {
+        if self.consumers.subscriptions().consumer(self.conn).is_some_and(|consumer| consumer.subs().len() >= max) {
             let detail = format!("AEP_MAX_SUBSCRIPTIONS: more than {max} subscriptions on one connection");
             return Err(Refusal::new(Code::LimitExceeded, detail));
         }
@@ -125,13 +124,18 @@ impl Requester<'_> {
 
     /// Checks a new subscription against the per-connection and process-wide memory limits.
     fn check_memory_limits(&self, spec: &SubscriptionSpec) -> Result<(), Refusal<Code>> {
-        let weight = spec.footprint(self.shared.owners.cores()).whole;
+        let weight = self.consumers.weigh(self.conn, spec);
         let bytes_max = self.shared.limits.connection_remembered_bytes_max();
-        if self.subscriptions.consumer(self.conn).is_some_and(|consumer| consumer.weight() + weight > bytes_max) {
+        if self
+            .consumers
+            .subscriptions()
+            .consumer(self.conn)
+            .is_some_and(|consumer| consumer.weight() + weight.whole > bytes_max)
+        {
             let detail = format!("this connection's subscriptions would exceed {bytes_max} bytes; use smaller filters");
             return Err(Refusal::new(Code::LimitExceeded, detail));
         }
-        if self.shared.refuses_to_remember(weight, self.now) {
+        if self.consumers.refuses(spec, weight, self.now) {
             return Err(Refusal::new(Code::LimitExceeded, REMEMBERS_TOO_MUCH));
         }
         Ok(())
@@ -139,7 +143,7 @@ impl Requester<'_> {
 
     fn unsubscribe(&self, object: Value<'_>) -> FrameRequest {
         let id = message::request_id(object);
-        FrameRequest::Unsubscribe(self.subscriptions.by_id(self.conn, &id), message::unsubscribed(&id))
+        FrameRequest::Unsubscribe(self.consumers.subscriptions().by_id(self.conn, &id), message::unsubscribed(&id))
     }
 
     fn roster(&self, object: Value<'_>) -> FrameRequest {

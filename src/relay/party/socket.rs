@@ -223,10 +223,10 @@ impl Relay {
     ) {
         let Some(party) = self.parties.get(conn) else { return };
         let grants = principal.map(|principal| &ActivityGrants::of(principal).read);
-        let (subscriptions, now) = (self.reader.subscriptions(), out.out().now());
+        let (consumers, now) = (self.reader.consumers(), out.out().now());
         let may_command = principal.is_none_or(|principal| !ActivityGrants::of(principal).command.is_empty());
         let roster_grants = || principal.map(|principal| ActivityGrants::of(principal).roster());
-        match (Requester { shared: &self.shared, subscriptions, party, conn, now, grants, may_command }).read(text) {
+        match (Requester { shared: &self.shared, consumers, party, conn, now, grants, may_command }).read(text) {
             FrameRequest::Nothing => {}
             // A pong after events confirms that they are buffered and that the resulting evictions are done.
             FrameRequest::Pong(pong) if self.parties.take_published(conn) => {

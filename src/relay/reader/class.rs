@@ -72,6 +72,8 @@ pub struct Class {
     /// The event positions in the byte stream of `group`, for the `closing` frame. Only WebSocket classes have a log.
     log: Option<Box<PositionLog<Arc<str>>>>,
     subscriptions: usize,
+    /// Whether the owners have confirmed a subscription of this class, and so know its filter.
+    is_registered: bool,
     footprint: usize,
     /// The part of `footprint` that is charged for the log's contents.
     log_footprint: usize,
@@ -81,6 +83,10 @@ impl Class {
     #[must_use]
     pub fn key(&self) -> &ClassKey {
         &self.key
+    }
+
+    pub(super) fn is_registered(&self) -> bool {
+        self.is_registered
     }
 
     #[must_use]
@@ -150,7 +156,7 @@ impl Classes {
             + footprint::allocation(INDIVIDUALS_CAPACITY * size_of::<SubRef>())
             + footprint::allocation(ORIGINS_CAPACITY * size_of::<EventOrigin>())
             + footprint::allocation(size_of::<PositionLog<Arc<str>>>());
-        let owners = if cores > 1 { cores * Index::<CoreId>::footprint(filter) } else { 0 };
+        let owners = if cores > 1 { Index::<CoreId>::owned_footprint(filter, cores) } else { 0 };
         FIXED + filter.footprint() + Index::<ClassId>::footprint(filter) + owners
     }
 
@@ -173,6 +179,7 @@ impl Classes {
             individuals: Vec::new(),
             log,
             subscriptions: 1,
+            is_registered: false,
             footprint,
             log_footprint: 0,
         });
@@ -208,9 +215,10 @@ impl Classes {
         Some(class.key.filter)
     }
 
-    /// Lists a subscription as a member or as an individual. The class must have no pending frames.
+    /// Lists a registered subscription as a member or as an individual. The class must have no pending frames.
     pub fn list(&mut self, id: ClassId, conn: ConnId, sub: SubRef, member: bool) -> ClassMembership {
         let Some(class) = self.class_mut(id) else { return ClassMembership::Unlisted };
+        class.is_registered = true;
         if member {
             return ClassMembership::Member { joined: class.group.bytes(), at: class.group.join(conn, sub) };
         }
@@ -351,5 +359,7 @@ mod tests {
         // The text is stored once, however many cores refer to it.
         assert!((10_000..12_000).contains(&footprint(&long, 1)), "{}", footprint(&long, 1));
         assert!((10_000..20_000).contains(&footprint(&long, 64)), "{}", footprint(&long, 64));
+        let named = r#"{"session":["a","b","c"]}"#;
+        assert_eq!(footprint(named, 64), footprint(named, 2), "only a session's owner indexes its name");
     }
 }

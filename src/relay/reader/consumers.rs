@@ -11,8 +11,9 @@
 
 mod catch_up;
 mod cursors;
+mod memory;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,7 @@ use crate::engine::service::{ConnId, Ending, Outbox, Run, WebSocketClose};
 use crate::limits::{CLOSING_NAME_BYTES_MAX, Room};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
-use crate::protocol::owners::CoreMask;
+use crate::protocol::owners::{CoreMask, CoreNumbers};
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::run_group::{FullMember, RunPiece};
 use crate::wire::websocket::close::CloseCode;
@@ -74,11 +75,12 @@ impl SubscriptionSpec {
         matches!(self.from, SubscriptionStart::Cursor(_))
     }
 
-    /// Returns the bytes that the subscription would use, with and without a class of its own.
-    #[must_use]
-    pub fn footprint(&self, cores: usize) -> SubscriptionWeight {
-        let own = subscription::own_footprint(self.id.as_deref(), &self.from, self.live, cores);
-        SubscriptionWeight { whole: own + Classes::footprint(&self.filter, cores), own }
+    /// Returns the bytes that the subscription would use.
+    fn footprint(&self, cores: usize) -> SubscriptionWeight {
+        let (watched, is_socket) = (self.filter.owners_max(cores), self.id.is_some());
+        let own = subscription::own_footprint(self.id.as_deref(), watched);
+        let resume = subscription::resume_footprint(&self.from, self.live, is_socket, watched);
+        SubscriptionWeight { whole: own + resume.kept + Classes::footprint(&self.filter, cores), own, resume }
     }
 }
 
@@ -96,6 +98,9 @@ pub struct Consumers {
     cursor_subscriptions: usize,
     /// WebSocket classes that need a cursor frame in this iteration, possibly repeated.
     owed_cursors: Vec<ClassId>,
+    /// WebSockets that are not read until their replays have ended.
+    paused: BTreeSet<ConnId>,
+    is_draining: bool,
 }
 
 impl Consumers {
@@ -113,6 +118,8 @@ impl Consumers {
             cursor,
             cursor_subscriptions: 0,
             owed_cursors,
+            paused: BTreeSet::new(),
+            is_draining: false,
         }
     }
 
@@ -140,17 +147,20 @@ impl Consumers {
         self.disconnected.pop()
     }
 
-    /// Adds a subscription. Also returns its filter if that is new on this core, so that the owners must be sent it.
+    /// Adds a subscription that waits for the owners in `confirming`. Also returns its filter if that is new on this
+    /// core, so that the `watched` owners must be sent it.
     pub fn add_subscription(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
         spec: SubscriptionSpec,
         replay: Option<Box<Replay>>,
+        watched: CoreMask,
+        confirming: CoreMask,
     ) -> Option<(SubRef, Option<Arc<Filter>>)> {
         let binding = self.subscriptions.consumer(conn)?.binding();
         let cores = self.shared.owners.cores();
-        let weight = spec.footprint(cores);
+        let weight = self.weigh(conn, &spec);
         let cursors = spec.uses_cursors();
         if cursors {
             self.subscriptions.consumer_mut(conn)?.use_cursors(spec.cursor_events);
@@ -162,17 +172,25 @@ impl Consumers {
         let (class, interest) = self.classes.join(key, self.shared.limits.sessions_max, cores);
         self.shared.remember(&self.metrics, before, self.classes.bytes());
         let covered = (binding == Binding::WebSocket).then(|| {
-            Box::new(CoveredEvents { since: vec![0; cores].into(), past: ReplayedEvents::of(from, replay.as_deref()) })
+            let since = CoreNumbers::new(watched, 0);
+            Box::new(CoveredEvents { since, past: ReplayedEvents::of(from, replay.as_deref()) })
         });
-        let owners = CoreMask::all(cores);
-        let mut subscription = Subscription::new(conn, class, id, weight, owners, replay, covered);
+        let mut subscription = Subscription::new(conn, class, id, weight, (watched, confirming), replay, covered);
         if ignores_last_event_id {
             subscription.ignore_last_event_id();
         }
         let sub = self.subscriptions.insert(subscription);
         self.shared.remember(&self.metrics, 0, weight.own);
+        self.charge_resume(weight.resume.is_exempt, 0, weight.resume.bytes());
         self.update_first_membership(out, conn);
         Some((sub, interest))
+    }
+
+    /// Records that a subscription's client has been sent its confirmation. Returns the subscription.
+    pub(super) fn begin(&mut self, sub: SubRef) -> Option<&Subscription> {
+        let subscription = self.subscriptions.get_mut(sub)?;
+        subscription.begin(&self.cursor);
+        Some(subscription)
     }
 
     /// Removes a subscription. Returns it, and its filter if no class uses that any more.
@@ -184,8 +202,10 @@ impl Consumers {
         self.unlist(out, sub);
         self.cursor_subscriptions -= usize::from(self.uses_cursors(sub));
         let subscription = self.subscriptions.remove(sub)?;
-        let charged = subscription.weight().own + subscription.replay_charge(self.shared.owners.cores());
-        self.shared.remember(&self.metrics, charged, 0);
+        let SubscriptionWeight { own, resume, .. } = subscription.weight();
+        self.shared.remember(&self.metrics, own, 0);
+        self.charge_resume(resume.is_exempt, resume.bytes(), 0);
+        self.shared.charge_replay(&self.metrics, subscription.replay_growth(), 0);
         if subscription.is_registered() {
             self.shared.counts.streams.fetch_sub(usize::from(subscription.id().is_none()), Ordering::Relaxed);
             self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
@@ -449,6 +469,7 @@ impl Consumers {
         if subscription.pending_gap_checks() == 0 {
             // The subscription can become a member again at the next drain.
             out.notify_drained(subscription.conn());
+            self.release_resume(sub);
         }
         self.shared.counts.judgements.fetch_sub(1, Ordering::Relaxed);
         let first = note.lowest.unwrap_or(position);

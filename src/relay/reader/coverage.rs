@@ -117,8 +117,8 @@ impl FilterGroup {
     }
 
     fn add(&mut self, sub: SubRef, covered: &CoveredEvents, owner: CoreId) {
-        if let Some(since) = covered.since.get(usize::from(owner.0)) {
-            self.since = self.since.min(*since);
+        if let Some(since) = covered.since.get(owner) {
+            self.since = self.since.min(since);
         }
         match &covered.past {
             ReplayedEvents::Nothing => {}

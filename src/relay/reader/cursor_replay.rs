@@ -3,7 +3,7 @@
 //!
 //! A replay begins with the subscription, or when a live subscription's write queue is full (a *catch-up*). Owners take
 //! turns, a round each. The consumer's cursor consists of the progress on each unfinished owner, and the core's live
-//! cursor for the others.
+//! cursor for the others, including those that it does not watch.
 //!
 //! That needs a cursor with one entry for each current owner. A cursor from a relay that assigned sessions differently
 //! is therefore *levelled* first: all owners are read up to the same arrival number, in passes of growing length, until
@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use crate::base::footprint;
 use crate::engine::service::CoreId;
-use crate::protocol::owners::CoreMask;
+use crate::protocol::owners::{CoreMask, CoreNumbers, Owners};
 use crate::protocol::paging::Paging;
-use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX, StreamCursor};
+use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX};
+use crate::relay::filter::Filter;
 use crate::relay::mail::page::{Cursor, HistorySource, ReplayPhase};
 use crate::relay::mail::resume::ResumeWalk;
 
@@ -30,26 +31,27 @@ const PASS_GROWTH: u64 = 4;
 pub(crate) struct CursorReplay {
     /// `None` for a catch-up.
     opening: Option<Opening>,
-    /// For each owner that is not live, the arrival number up to which the consumer has been sent its events.
-    progress: Box<[u64]>,
+    /// For each watched owner that is not live, the arrival number up to which the consumer has been sent its events.
+    progress: CoreNumbers,
     levelling: Option<Levelling>,
     /// Bytes of events that were queued since the last cursor.
     uncovered_bytes: usize,
-    /// The bytes charged for the list of sessions that the current owner is merging.
+    /// The size in bytes of the list of sessions that the current owner is merging.
     pending_bytes: usize,
 }
 
 /// What a subscription's first replay begins with.
 #[derive(Debug)]
 struct Opening {
+    /// Once the stream is open and needs no levelling, a cursor is replaced by `Now` to free its memory.
     start: CursorStart,
-    /// The cursor that precedes all events.
-    beginning: StreamCursor,
-    /// The resume point, if the cursor belongs to a known timeline.
+    /// The resume point, if the cursor belongs to a known timeline. It is freed with `start`.
     point: Option<Arc<ResumePoint>>,
     gap: Option<GapReason>,
-    /// Each owner's arrival number at registration. A stream with `live=0` ends there.
-    snapshots: Box<[u64]>,
+    /// The owners whose watched sessions have different entries in the cursor, and the highest of those entries.
+    uneven: (CoreMask, u64),
+    /// The owners that hold no event after the cursor.
+    up_to_date: CoreMask,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -62,7 +64,13 @@ struct Levelling {
 }
 
 impl CursorReplay {
-    pub(super) fn new(start: &CursorStart, timeline: &CursorTimeline, cores: usize) -> Self {
+    pub(super) fn new(
+        start: &CursorStart,
+        timeline: &CursorTimeline,
+        filter: &Filter,
+        watched: CoreMask,
+        owners: &Owners,
+    ) -> Self {
         let (point, gap) = match start {
             CursorStart::Now | CursorStart::Start => (None, None),
             CursorStart::After(cursor) => match timeline.resolve(cursor) {
@@ -70,21 +78,34 @@ impl CursorReplay {
                 None => (None, Some(GapReason::UnknownCursor)),
             },
         };
-        let (start, beginning, snapshots) = (start.clone(), timeline.beginning(), vec![0; cores].into());
-        let opening = Some(Opening { start, beginning, point, gap, snapshots });
-        Self { opening, ..Self::catch_up(cores) }
+        let (mut replay, mut uneven) = (Self::catch_up(watched), (CoreMask::NONE, 0));
+        if let Some(point) = &point {
+            let highest;
+            (replay.progress, highest) = entry_ranges(point, filter, watched, owners);
+            for owner in watched.iter().filter(|owner| replay.progress.get(*owner) < highest.get(*owner)) {
+                uneven = (uneven.0.union(CoreMask::of(owner)), uneven.1.max(highest.get(owner).unwrap_or(0)));
+            }
+        }
+        replay.opening = Some(Opening { start: start.clone(), point, gap, uneven, up_to_date: CoreMask::NONE });
+        replay
     }
 
-    /// Creates the state of a subscription that is live on all owners, and is about to fall behind on one.
-    pub(super) fn catch_up(cores: usize) -> Self {
-        let progress = vec![0; cores].into();
+    /// Creates the state of a subscription that is live on all `watched` owners, and is about to fall behind on one.
+    pub(super) fn catch_up(watched: CoreMask) -> Self {
+        let progress = CoreNumbers::new(watched, 0);
         Self { opening: None, progress, levelling: None, uncovered_bytes: 0, pending_bytes: 0 }
     }
 
-    /// Returns the heap size in bytes of a replay and its page requests, excluding the cursor that it began with.
-    pub(super) fn footprint(cores: usize) -> usize {
-        let per_core = 3 * size_of::<u64>() + footprint::allocation(size_of::<ResumeWalk>());
-        footprint::allocation(size_of::<Self>()) + cores * per_core
+    /// Returns the heap size in bytes of a replay from `watched` owners with one page request, excluding the cursor
+    /// that it began with.
+    pub(super) fn footprint(watched: usize) -> usize {
+        footprint::allocation(size_of::<Self>())
+            + CoreNumbers::footprint(watched)
+            + footprint::allocation(size_of::<ResumeWalk>())
+    }
+
+    pub(super) fn owners(&self) -> CoreMask {
+        self.progress.cores()
     }
 
     pub(super) fn is_catch_up(&self) -> bool {
@@ -109,57 +130,77 @@ impl CursorReplay {
         opening.gap.get_or_insert(reason);
     }
 
-    pub(super) fn on_registered(&mut self, owner: CoreId, arrival: u64) {
+    /// Records that `owner` held no event after the cursor when it registered the subscription.
+    pub(super) fn note_up_to_date(&mut self, owner: CoreId) {
         if let Some(opening) = &mut self.opening {
-            opening.snapshots[usize::from(owner.0)] = arrival;
+            opening.up_to_date.insert(owner);
         }
     }
 
-    /// Starts the first replay, once all owners have registered the subscription. Returns the stream's first cursor.
-    pub(super) fn open(&mut self, paging: &mut Paging<Cursor>, live: bool, core: &LiveCursor) -> Option<String> {
-        let Opening { start, beginning, point, snapshots, .. } = self.opening.as_ref()?;
+    /// Starts the first replay, once the owners have registered the subscription at `snapshots`. Sets the owners to
+    /// read, and returns the stream's first cursor.
+    pub(super) fn open(&mut self, snapshots: &CoreNumbers, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
+        let Opening { start, point, uneven, up_to_date, .. } = self.opening.as_ref()?;
         let text = match start {
             CursorStart::Now => {
                 self.progress.clone_from(snapshots);
                 return Some(self.last_cursor(core));
             }
-            CursorStart::Start => beginning.text(),
+            CursorStart::Start => core.beginning().text(),
             CursorStart::After(cursor) => {
-                let owners = CoreMask::all(snapshots.len()).iter();
-                let ranges = owners.map(|owner| point.as_ref().map_or((0, 0), |point| point.range(owner)));
                 // A cursor cannot hold entries that are far apart, so very old events are levelled too.
-                let mut end = snapshots.iter().min().map_or(0, |lowest| lowest.saturating_sub(SPREAD_MAX / 2));
-                for (progress, (lowest, highest)) in self.progress.iter_mut().zip(ranges) {
-                    (*progress, end) = (lowest, if lowest < highest { end.max(highest) } else { end });
+                let mut end = snapshots.min().map_or(0, |lowest| lowest.saturating_sub(SPREAD_MAX / 2));
+                if point.is_some() {
+                    for owner in up_to_date.iter() {
+                        self.progress.set(owner, snapshots.get(owner).unwrap_or(0));
+                    }
+                    end = if uneven.0.without(*up_to_date).is_empty() { end } else { end.max(uneven.1) };
+                } else {
+                    self.progress = CoreNumbers::new(self.owners(), 0);
                 }
-                let level = self.progress.iter().copied().min().unwrap_or(0);
+                let level = self.progress.min().unwrap_or(0);
                 self.levelling = (level < end).then_some(Levelling { level, pass_length: FIRST_PASS_LENGTH, end });
                 cursor.text()
             }
         };
-        self.begin_pass(paging, live);
+        self.begin_pass(unread);
         Some(text)
     }
 
-    /// Queues every owner for the next levelling pass, or else for the rest of the replay.
-    fn begin_pass(&mut self, paging: &mut Paging<Cursor>, live: bool) {
-        let Some(Opening { start, point, gap, snapshots, .. }) = &self.opening else { return };
-        let level = self.levelling.as_mut().map(|levelling| {
+    /// Makes every owner unread for the next levelling pass, or else for the rest of the replay.
+    fn begin_pass(&mut self, unread: &mut CoreMask) {
+        *unread = self.owners();
+        if let Some(levelling) = &mut self.levelling {
             levelling.level = levelling.level.saturating_add(levelling.pass_length).min(levelling.end);
             levelling.pass_length = levelling.pass_length.saturating_mul(PASS_GROWTH);
-            levelling.level
-        });
-        for (owner, (&after, &snapshot)) in (0..).map(CoreId).zip(self.progress.iter().zip(snapshots)) {
-            let until = level.unwrap_or(snapshot).max(after);
-            let walk = ResumeWalk {
-                point: point.clone().filter(|_| level.is_some()),
-                is_start: *start == CursorStart::Start,
-                // The opening notice covers all losses up to the registration.
-                reported: if gap.is_some() { snapshot } else { 0 },
-                ..ResumeWalk::new(after, until)
-            };
-            paging.push(owner, first_request(walk, live && level.is_none()));
+        } else if let Some(Opening { start: start @ CursorStart::After(_), point, .. }) = &mut self.opening {
+            (*start, *point) = (CursorStart::Now, None);
         }
+    }
+
+    /// Returns the first page request of this pass for an owner that registered the subscription at `snapshot`. Returns
+    /// `None` if the pass has nothing to read there, and the subscription has skipped none of its live events.
+    pub(super) fn first_request(
+        &self,
+        owner: CoreId,
+        snapshot: u64,
+        live: bool,
+        has_skipped_live: bool,
+    ) -> Option<Cursor> {
+        let Opening { start, point, gap, .. } = self.opening.as_ref()?;
+        let (after, level) = (self.progress.get(owner)?, self.levelling.map(|levelling| levelling.level));
+        let until = level.unwrap_or(snapshot).max(after);
+        if until == after && (level.is_some() || !has_skipped_live) {
+            return None;
+        }
+        let walk = ResumeWalk {
+            point: point.clone(),
+            is_start: *start == CursorStart::Start,
+            // The opening notice covers all losses up to the registration.
+            reported: if gap.is_some() { snapshot } else { 0 },
+            ..ResumeWalk::new(after, until)
+        };
+        Some(page_request(walk, live && level.is_none()))
     }
 
     /// Returns whether owners are being read only up to a common level, so that none of them goes live.
@@ -167,47 +208,40 @@ impl CursorReplay {
         self.levelling.is_some()
     }
 
-    /// Ends a levelling pass and queues the owners again. Returns the consumer's cursor, unless the pass was the last.
-    pub(super) fn end_pass(&mut self, paging: &mut Paging<Cursor>, live: bool, core: &LiveCursor) -> Option<String> {
+    /// Ends a levelling pass and makes the owners unread again. Returns the consumer's cursor, unless the pass was the
+    /// last.
+    pub(super) fn end_pass(&mut self, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
         let Levelling { level, end, .. } = self.levelling?;
         self.levelling.take_if(|_| level == end);
-        self.begin_pass(paging, live);
-        let cursor = match self.opening.as_ref().filter(|_| level < end)? {
-            Opening { start: CursorStart::After(cursor), point: Some(_), .. } => cursor,
-            Opening { beginning, .. } => beginning,
+        self.begin_pass(unread);
+        let raised = match self.opening.as_ref().filter(|_| level < end)? {
+            Opening { start: CursorStart::After(cursor), point: Some(_), .. } => core.raise(cursor, level),
+            _ => core.raise(&core.beginning(), level),
         };
-        Some(core.raise(cursor, level).text())
+        Some(raised.text())
     }
 
     /// Queues an owner whose events after the arrival number `after` were not delivered live.
     pub(super) fn fall_behind(&mut self, paging: &mut Paging<Cursor>, owner: CoreId, after: u64) {
-        self.progress[usize::from(owner.0)] = after;
-        paging.push(owner, first_request(ResumeWalk::new(after, after), true));
+        self.progress.set(owner, after);
+        paging.push(owner, page_request(ResumeWalk::new(after, after), true));
     }
 
-    /// Returns how far the events of an owner that is not live have been delivered. Returns `None` until all events
-    /// from before the registration have been.
-    pub(super) fn behind_at(&self, owner: CoreId) -> Option<u64> {
-        let owner = usize::from(owner.0);
-        let registered_at = self.opening.as_ref().map_or(0, |opening| opening.snapshots[owner]);
-        Some(self.progress[owner]).filter(|progress| *progress >= registered_at)
-    }
-
-    /// Returns whether the connection's other replays may run first, because they can tell what this one has delivered.
-    pub(super) fn can_yield(&self) -> bool {
-        CoreMask::all(self.progress.len()).iter().all(|owner| self.behind_at(owner).is_some())
+    /// Returns how far the events of a watched owner that is not live have been delivered.
+    pub(super) fn progress(&self, owner: CoreId) -> Option<u64> {
+        self.progress.get(owner)
     }
 
     /// Returns the consumer's cursor for a page to advance, given the owners that are `live`. Returns `None` if the
     /// page's progress cannot be expressed as a cursor.
     pub(super) fn cursor(&self, core: &LiveCursor, live: CoreMask) -> Option<LiveCursor> {
-        let entry = |owner: CoreId| (!live.contains(owner)).then(|| self.progress[usize::from(owner.0)]);
+        let entry = |owner: CoreId| self.progress.get(owner).filter(|_| !live.contains(owner));
         Some(core.with_entries(entry)).filter(|cursor| !self.is_levelling() && cursor.stays_exact(core))
     }
 
     /// Returns the cursor of a stream with `live=0` that has no owner left to read.
     pub(super) fn last_cursor(&self, core: &LiveCursor) -> String {
-        let mut cursor = core.with_entries(|owner| Some(self.progress[usize::from(owner.0)]));
+        let mut cursor = core.with_entries(|owner| self.progress.get(owner));
         String::from_utf8_lossy(cursor.text()).into_owned()
     }
 
@@ -217,22 +251,44 @@ impl CursorReplay {
 
     /// Records the result of delivering a page: how far it `covered` its owner, and the bytes left without a cursor.
     pub(super) fn on_page(&mut self, owner: CoreId, covered: u64, uncovered_bytes: usize) {
-        let progress = &mut self.progress[usize::from(owner.0)];
-        (*progress, self.uncovered_bytes) = (covered.max(*progress), uncovered_bytes);
+        self.progress.set(owner, covered.max(self.progress.get(owner).unwrap_or(0)));
+        self.uncovered_bytes = uncovered_bytes;
     }
 
     pub(super) fn pending_bytes(&self) -> usize {
         self.pending_bytes
     }
 
-    /// Sets the bytes charged for the current owner's list of sessions. Returns the previous charge.
-    pub(super) fn replace_pending_bytes(&mut self, bytes: usize) -> usize {
-        std::mem::replace(&mut self.pending_bytes, bytes)
+    pub(super) fn set_pending_bytes(&mut self, bytes: usize) {
+        self.pending_bytes = bytes;
     }
 }
 
+/// Returns, for each `watched` owner, the lowest and the highest entry of `point` among the sessions that can match.
+fn entry_ranges(
+    point: &ResumePoint,
+    filter: &Filter,
+    watched: CoreMask,
+    owners: &Owners,
+) -> (CoreNumbers, CoreNumbers) {
+    let (mut lowest, mut highest) = (CoreNumbers::new(watched, u64::MAX), CoreNumbers::new(watched, 0));
+    let mut include = |owner, (low, high): (u64, u64)| {
+        lowest.set(owner, lowest.get(owner).map_or(low, |known| known.min(low)));
+        highest.set(owner, highest.get(owner).map_or(high, |known| known.max(high)));
+    };
+    match filter.named_sessions() {
+        Some(names) => names.for_each(|name| {
+            let owner = owners.owner_of(&**name);
+            let entry = point.after(owner, name);
+            include(owner, (entry, entry));
+        }),
+        None => watched.iter().for_each(|owner| include(owner, point.range(owner))),
+    }
+    (lowest, highest)
+}
+
 /// Returns the first page request of a walk. Unless `live` is set, the replay ends with the walk's first round.
-fn first_request(walk: ResumeWalk, live: bool) -> Cursor {
+fn page_request(walk: ResumeWalk, live: bool) -> Cursor {
     let (snapshot, phase) = (walk.until, ReplayPhase::Resume(Box::new(walk)));
     Cursor { snapshot, announce: true, live, phase, source: HistorySource::default() }
 }

@@ -39,11 +39,13 @@ impl CursorHeartbeat {
         self.unanswered == 0
     }
 
-    /// Starts the heartbeats, unless they are running.
-    pub(super) fn start(&mut self, now: Now, shared: &Shared) {
-        if !self.is_draining {
-            self.probe_at.get_or_insert(now.after(shared.limits.heartbeat_interval));
+    /// Starts the heartbeats. Returns false if they were already running.
+    pub(super) fn start(&mut self, now: Now, shared: &Shared) -> bool {
+        let was_stopped = self.probe_at.is_none();
+        if was_stopped && !self.is_draining {
+            self.probe_at = Some(now.after(shared.limits.heartbeat_interval));
         }
+        was_stopped
     }
 
     /// Asks the owners one last time, so that consumers leave with a recent cursor.

@@ -1,8 +1,8 @@
-//! The reader: registers this core's subscriptions with every owner and delivers events to them.
+//! The reader: registers this core's subscriptions with the owners and delivers events to them.
 //!
-//! This file begins and ends subscriptions. [`consumers`] groups them into classes and fills their write queues,
-//! [`fanout`] delivers live events, and [`replay`] delivers buffered events. Requests to owners are appended to
-//! [`RelayMailQueue`].
+//! This file starts and ends delivery, once [`registration`] has registered a subscription. [`consumers`] groups
+//! subscriptions into classes and fills their write queues, [`fanout`] delivers live events, and [`replay`] delivers
+//! buffered events. Requests to owners are appended to [`RelayMailQueue`].
 
 pub mod class;
 pub mod consumer;
@@ -12,7 +12,9 @@ mod cursor_replay;
 pub mod describe;
 pub mod fanout;
 mod heartbeat;
+mod page_turns;
 pub mod positions;
+pub(crate) mod registration;
 pub mod replay;
 pub mod subscription;
 pub mod subscriptions;
@@ -29,22 +31,22 @@ use crate::protocol::inflow::TurnBudget;
 use crate::protocol::principal::TokenLapse;
 use crate::wire::{sse, websocket};
 
-use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser};
 use crate::relay::frames::Frames;
 use crate::relay::mail::page::{Page, PageItem};
-use crate::relay::mail::{CursorRegistration, Fanout, OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::mail::{Fanout, OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::shared::Shared;
 use consumer::Consumer;
-use consumers::{Consumers, SubscriptionSpec};
+use consumers::Consumers;
 use fanout::{FanoutProgress, LiveDelivery};
 use heartbeat::CursorHeartbeat;
 use replay::Replays;
-use subscription::{Replay, Subscription};
+use subscription::Subscription;
 use subscriptions::Subscriptions;
 
 #[derive(Debug)]
 pub struct Reader {
+    core: CoreId,
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     consumers: Consumers,
@@ -52,8 +54,6 @@ pub struct Reader {
     replays: Replays,
     frames: Frames,
     heartbeat: CursorHeartbeat,
-    /// The highest arrival number received from each owner.
-    arrived: Vec<u64>,
     /// Subscriptions that all owners have registered, and that are not yet confirmed to their clients.
     registered: VecDeque<SubRef>,
 }
@@ -67,7 +67,7 @@ impl Reader {
             replays: Replays::new(Arc::clone(&shared), Arc::clone(&metrics)),
             frames: Frames::default(),
             heartbeat: CursorHeartbeat::default(),
-            arrived: vec![0; shared.owners.cores()],
+            core,
             registered: VecDeque::new(),
             shared,
             metrics,
@@ -104,33 +104,9 @@ impl Reader {
         &self.consumers
     }
 
-    /// Registers a new subscription with every owner. [`Reader::take_registered`] returns it once all have replied.
-    pub fn subscribe(
-        &mut self,
-        out: &mut dyn Outbox,
-        sent: &mut RelayMailQueue,
-        conn: ConnId,
-        spec: SubscriptionSpec,
-        timeline: &Arc<CursorTimeline>,
-    ) {
-        let replay = Replay::new(&spec.from, spec.live, &self.shared.owners, timeline);
-        let (replays, uses_cursors) = (replay.is_some(), spec.uses_cursors());
-        let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.point().cloned());
-        if uses_cursors {
-            self.consumers.cursor_mut().follow(timeline);
-            self.heartbeat.start(out.now(), &self.shared);
-        }
-        let Some((sub, interest)) = self.consumers.add_subscription(out, conn, spec, replay) else { return };
-        if replays {
-            self.metrics.replays.increment();
-        }
-        let class = self.subscriptions().get(sub).and_then(|entered| self.consumers.classes().class(entered.class()));
-        let filter = class.filter(|_| uses_cursors).map(|class| &class.key().filter);
-        for owner in self.shared.owners.every_core() {
-            let cursor =
-                filter.map(|filter| Box::new(CursorRegistration { filter: Arc::clone(filter), point: point.clone() }));
-            sent.push_back((owner, RelayMail::Owner(OwnerInput::Register { sub, interest: interest.clone(), cursor })));
-        }
+    /// Decides whether a WebSocket stays unread until its replays have ended. If so, it is resumed then.
+    pub(crate) fn pause_for_replays(&mut self, conn: ConnId) -> bool {
+        self.consumers.pause_for_replays(conn)
     }
 
     pub fn next_deadline(&self) -> Option<Deadline> {
@@ -149,14 +125,9 @@ impl Reader {
         }
     }
 
-    pub fn on_drain(&mut self, sent: &mut RelayMailQueue) {
+    pub fn on_drain(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
         self.heartbeat.on_drain(sent, &self.shared);
-    }
-
-    fn note_arrival(&mut self, owner: CoreId, arrival: u64) {
-        if let Some(newest) = self.arrived.get_mut(usize::from(owner.0)) {
-            *newest = (*newest).max(arrival);
-        }
+        self.consumers.on_drain(out);
     }
 
     /// Handles an owner's reply to a heartbeat query.
@@ -167,7 +138,6 @@ impl Reader {
 
     /// Records that this core has received all of an owner's events up to `arrival`.
     fn advance_to(&mut self, owner: CoreId, arrival: u64) {
-        self.note_arrival(owner, arrival);
         self.consumers.cursor_mut().advance(owner, arrival);
     }
 
@@ -186,9 +156,8 @@ impl Reader {
 
     /// Starts delivery for a subscription that has been confirmed to its client.
     pub fn begin(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
-        let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
+        let Some(subscription) = self.consumers.begin(sub) else { return };
         let conn = subscription.conn();
-        subscription.begin(&self.arrived);
         if subscription.ignores_last_event_id()
             && let Some(Binding::Stream(framing)) =
                 self.subscriptions().consumer(conn).map(|consumer| consumer.binding())
@@ -219,7 +188,7 @@ impl Reader {
     fn remove_subscription(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) -> Option<ConnId> {
         let (subscription, interest) = self.consumers.remove_subscription(out, sub)?;
         if let Some(interest) = interest {
-            for owner in self.shared.owners.every_core() {
+            for owner in subscription.watched().iter() {
                 sent.push_back((owner, RelayMail::Owner(OwnerInput::Withdraw { interest: Arc::clone(&interest) })));
             }
         }
@@ -230,6 +199,7 @@ impl Reader {
         // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
         // longer be reported.
         let Some(consumer) = self.consumers.subscriptions_mut().remove_consumer(conn) else { return };
+        self.consumers.forget_pause(conn);
         for sub in consumer.subs() {
             self.remove_subscription(out, sent, *sub);
         }
@@ -262,7 +232,7 @@ impl Reader {
     }
 
     pub fn fan_out(&mut self, out: &mut dyn Outbox, fanout: &Fanout, slice: &mut TurnBudget) -> FanoutProgress {
-        self.note_arrival(fanout.owner, fanout.arrival);
+        self.replays.note_live_events(fanout.owner, fanout.arrival);
         self.live.fan_out(out, &mut self.consumers, &mut self.frames, fanout, slice)
     }
 
@@ -275,7 +245,7 @@ impl Reader {
         self.consumers.flush_classes(out);
     }
 
-    /// Handles a replay page, or a gap that an owner found while registering a cursor subscription.
+    /// Handles a replay page, or the result of an owner's check while it registered a cursor subscription.
     pub fn on_page(
         &mut self,
         out: &mut dyn Outbox,
@@ -286,11 +256,13 @@ impl Reader {
         page: Page,
     ) {
         self.advance_to(owner, page.arrival);
-        if let [PageItem::Gap(reason)] = page.items[..]
-            && let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub)
+        if let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub)
             && !subscription.is_registered()
         {
-            return subscription.note_gap(reason);
+            return match page.items[..] {
+                [PageItem::Gap(reason)] => subscription.note_gap(reason),
+                _ => subscription.note_up_to_date(owner),
+            };
         }
         self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, sub, page);
     }
@@ -357,7 +329,7 @@ impl Reader {
 
     #[cfg(test)]
     pub(in crate::relay) fn check_empty(&self) {
-        assert!(self.registered.is_empty());
+        assert!(self.registered.is_empty() && self.replays.is_idle());
         self.consumers.check_empty();
     }
 }

@@ -1,7 +1,8 @@
 //! The reader's side of a replay: requests pages from one owner after another (protocol §3, §9; `owner/replay.rs`).
 //!
-//! An owner's next page is requested when the write queue has drained. A connection's replays run one at a time, and
-//! skip events that another of its subscriptions delivers (`coverage.rs`).
+//! An owner's next page is requested when the write queue has drained and the connection's turn has come
+//! (`page_turns.rs`). A connection's replays run one at a time, and skip events that another of its subscriptions
+//! delivers (`coverage.rs`).
 //!
 //! Invariant: a notice follows the events before it, so a page's pending frames are queued first.
 
@@ -26,6 +27,7 @@ use crate::relay::owner::visibility;
 use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::coverage::{Coverage, StoredAt};
+use crate::relay::reader::page_turns::PageTurns;
 use crate::relay::reader::subscription::{PendingGap, ReplayTurn, Subscription};
 use crate::relay::shared::Shared;
 
@@ -46,12 +48,29 @@ pub struct Replays {
     memory: Vec<PageMemory>,
     /// How often a replay has let the others of its connection go first.
     yields: u64,
+    turns: PageTurns,
+    /// For each owner, the arrival number of the last live event that this core has received.
+    newest_live: Box<[u64]>,
 }
 
 impl Replays {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0 }
+        // An owner has the next iteration's requests at hand while its last pages are being delivered.
+        let (turns, newest_live) = (PageTurns::new(2 * shared.budgets.pages), vec![0; shared.owners.cores()].into());
+        Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, turns, newest_live }
+    }
+
+    /// Records that this core has begun to deliver an owner's events up to `arrival`.
+    pub(super) fn note_live_events(&mut self, owner: CoreId, arrival: u64) {
+        if let Some(newest) = self.newest_live.get_mut(usize::from(owner.0)) {
+            *newest = arrival;
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_idle(&self) -> bool {
+        self.turns.is_idle()
     }
 
     pub fn reload(&mut self, shared: &Arc<Shared>) {
@@ -72,11 +91,19 @@ impl Replays {
             }
             let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
             let class = subscription.class();
+            if subscription.replay_mut().is_some_and(|replay| replay.paging.is_over()) {
+                subscription.queue_next_owner(&self.newest_live);
+            }
             let Some(replay) = subscription.replay_mut() else { return };
             let uses_cursors = replay.cursors.is_some();
             // An owner's first page does not wait for a drain, and owners can fall behind again and again.
             if uses_cursors && !replay.paging.is_over() && out.queued_bytes(conn) > self.shared.limits.page_bytes() {
                 return out.notify_drained(conn);
+            }
+            // In a cluster, a page for positions may have to wait for NATS, which must not hold up other replays.
+            let takes_turns = uses_cursors || !self.shared.limits.cluster;
+            if takes_turns && replay.paging.is_due() && !self.turns.begin(conn, sub) {
+                return;
             }
             match replay.paging.go_on() {
                 PageStep::Ask(owner, cursor) => {
@@ -90,7 +117,7 @@ impl Replays {
                 PageStep::Wait => return,
                 PageStep::Over if uses_cursors => consumers.on_owners_read(out, sub),
                 PageStep::Over if replay.live => {
-                    subscription.end_replay();
+                    consumers.end_replay(out, sub);
                     consumers.update_membership(out, sub);
                 }
                 PageStep::Over => {
@@ -123,6 +150,7 @@ impl Replays {
         mut page: Page,
     ) {
         let next = page.next.take();
+        self.turns.end(sub);
         self.store_gap_checks(consumers, sub, &page);
         if let Some(conn) = consumers.subscriptions().get(sub).map(Subscription::conn) {
             if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, owner, sub, conn) {
@@ -132,6 +160,9 @@ impl Replays {
         }
         if self.memory.len() < PAGE_MEMORY_KEPT {
             self.memory.push(page.into_memory(self.shared.limits.page_bytes()));
+        }
+        while let Some(conn) = self.turns.next_waiting() {
+            self.continue_replay(out, consumers, sent, conn);
         }
     }
 
@@ -144,26 +175,33 @@ impl Replays {
         sub: SubRef,
         mut next: Option<Cursor>,
     ) {
-        consumers.charge_walk(sub, next.as_mut());
+        consumers.fit_walk(sub, next.as_mut());
         let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
         let conn = subscription.conn();
         let Some(replay) = subscription.replay_mut() else { return };
         let phase = next.as_ref().map(|cursor| &cursor.phase);
         let has_ended_round = matches!(phase, Some(ReplayPhase::Resume(walk)) if walk.is_between_rounds());
-        if replay.paging.on_page(next) {
-            // An owner that gets events faster than the consumer reads must not keep the others waiting.
-            if has_ended_round {
-                replay.paging.rotate();
-                if replay.cursors.as_ref().is_some_and(|cursors| cursors.can_yield()) {
-                    self.yields += 1;
-                    replay.turn = ReplayTurn::Yielded(self.yields);
-                }
+        let (uses_cursors, has_more) = (replay.cursors.is_some(), replay.paging.on_page(next));
+        // An owner that gets events faster than the consumer reads must not keep the others waiting.
+        if has_ended_round {
+            replay.paging.rotate();
+            if replay.can_yield() {
+                self.yields += 1;
+                replay.turn = ReplayTurn::Yielded(self.yields);
             }
-            out.notify_drained(conn);
-            return;
         }
-        subscription.on_owner_replayed(owner);
-        self.continue_replay(out, consumers, sent, conn);
+        if !has_more {
+            subscription.on_owner_replayed(owner);
+        }
+        if has_ended_round || (uses_cursors && !has_more) {
+            subscription.queue_next_owner(&self.newest_live);
+        }
+        consumers.charge_growth(sub);
+        if has_more {
+            out.notify_drained(conn);
+        } else {
+            self.continue_replay(out, consumers, sent, conn);
+        }
     }
 
     /// Stores a page's deferred gap checks in its subscription. The owner has already counted them, so those that are
@@ -422,9 +460,7 @@ impl<'a> PageDelivery<'a> {
         let covered = subscriptions.get(self.sub).and_then(Subscription::covered);
         event.scope() == Scope::Command
             && commands.is_some_and(|commands| commands.contains(&event.fingerprint()))
-            && covered
-                .and_then(|covered| covered.since.get(usize::from(self.owner.0)))
-                .is_some_and(|since| arrival > *since)
+            && covered.and_then(|covered| covered.since.get(self.owner)).is_some_and(|since| arrival > since)
     }
 }
 

@@ -1,6 +1,6 @@
 //! A subscription and its progress on each owner (protocol §3, §6.3).
 //!
-//! A subscription is *registering* until every owner has confirmed it, then *replaying* owner by owner, then *live*.
+//! A subscription is *registering* until its owners have confirmed it, then *replaying* owner by owner, then *live*.
 //! Without a replay, it is live once registered. Live session events from an owner that it has not finished replaying
 //! are skipped, because the replay will read them. A cursor subscription returns to replaying an owner when one of that
 //! owner's events does not fit in its write queue.
@@ -8,19 +8,22 @@
 //! Invariant: a subscription is a class member only while it is live, is alone on its connection, and has no gap check
 //! or `dropped` notice pending.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::base::footprint;
 use crate::engine::service::{ConnId, CoreId};
-use crate::protocol::owners::{CoreMask, Owners};
+use crate::limits::CORES_MAX;
+use crate::protocol::owners::{CoreMask, CoreNumbers, Owners};
 use crate::protocol::paging::Paging;
 use crate::protocol::run_group::GroupMember;
 
 use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint};
 use crate::relay::event::Position;
+use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::page::{Asked, Cursor, ReplayPhase};
+use crate::relay::mail::page::{Asked, Cursor, HistorySource, ReplayPhase};
+use crate::relay::mail::resume::ResumeWalk;
 use crate::relay::reader::class::{ClassId, ClassMembership};
 use crate::relay::reader::cursor_replay::CursorReplay;
 
@@ -42,12 +45,25 @@ impl SubscriptionStart {
     fn is_now(&self) -> bool {
         matches!(self, Self::Now | Self::Cursor(CursorStart::Now))
     }
+
+    /// Returns whether the client continues an earlier subscription.
+    pub(super) fn is_resume(&self) -> bool {
+        matches!(self, Self::Positions(_) | Self::Cursor(CursorStart::After(_)))
+    }
 }
 
 #[derive(Debug)]
 pub struct Replay {
-    /// The cursor for each owner. Its `snapshot` is set when that owner registers the subscription.
+    /// The cursors of the owners that have requested positions, or whose reading has begun.
     pub paging: Paging<Cursor>,
+    /// The other owners that are left. Each is queued or skipped when its turn comes.
+    pub(super) unread: CoreMask,
+    /// Each owner's arrival number at registration. A stream with `live=0` ends there. Empty for a catch-up.
+    pub(super) snapshots: CoreNumbers,
+    /// Whether a replay without a cursor reads all buffered events, and not only those after its positions.
+    reads_everything: bool,
+    /// The bytes that are charged in addition to the subscription's weight.
+    growth: usize,
     /// Whether live delivery follows.
     pub live: bool,
     /// The last gap reported in each session, to avoid repeating it.
@@ -67,57 +83,113 @@ pub(crate) enum ReplayTurn {
 }
 
 impl Replay {
-    /// Creates the replay for `from`, with each owner's first cursor. Returns `None` if no replay is needed.
-    #[must_use]
-    pub fn new(
+    /// Creates the replay of the `watched` owners for `from`. Returns `None` if no replay is needed.
+    pub(super) fn new(
         from: &SubscriptionStart,
         live: bool,
+        filter: &Filter,
+        watched: CoreMask,
         owners: &Owners,
-        timeline: &Arc<CursorTimeline>,
+        timeline: &CursorTimeline,
     ) -> Option<Box<Self>> {
-        let cursor = |announce, phase| Cursor { snapshot: 0, source: Default::default(), announce, live, phase };
-        let mut cursors = None;
-        let paging = match from {
-            _ if live && from.is_now() => return None,
+        if live && from.is_now() {
+            return None;
+        }
+        let (mut replay, mut read) = (Self::empty(live), watched);
+        match from {
             SubscriptionStart::Cursor(start) => {
-                cursors = Some(Box::new(CursorReplay::new(start, timeline, owners.cores())));
-                // The owners are queued once they have registered the subscription.
-                Paging::new([])
+                replay.cursors = Some(Box::new(CursorReplay::new(start, timeline, filter, watched, owners)));
             }
             SubscriptionStart::Now | SubscriptionStart::All => {
-                Paging::new(owners.every_core().map(|owner| (owner, cursor(false, ReplayPhase::everything()))))
+                (replay.unread, replay.reads_everything) = (watched, true)
             }
             SubscriptionStart::Positions(asked) => {
-                let mut by_owner = vec![VecDeque::new(); owners.cores()];
+                let mut by_owner: BTreeMap<CoreId, VecDeque<Asked>> = BTreeMap::new();
                 for asked in asked {
-                    by_owner[usize::from(owners.owner_of(asked.session.as_bytes()).0)].push_back(asked.clone());
+                    by_owner.entry(owners.owner_of(&*asked.session)).or_default().push_back(asked.clone());
                 }
-                let cursors =
-                    by_owner.into_iter().map(|asked| cursor(true, ReplayPhase::Positions { asked, at: None }));
-                Paging::new(owners.every_core().zip(cursors))
+                // A position outside the filter still gets its gap notice, so its owner is read too.
+                let with_positions: CoreMask = by_owner.keys().copied().collect();
+                (replay.unread, read) = (watched.without(with_positions), watched.union(with_positions));
+                let first = |(owner, asked)| (owner, replay.request(0, ReplayPhase::Positions { asked, at: None }));
+                replay.paging = Paging::new(by_owner.into_iter().map(first));
             }
-        };
-        Some(Box::new(Self { paging, live, announced: HashMap::new(), cursors, turn: ReplayTurn::New }))
+        }
+        replay.snapshots = CoreNumbers::new(read, 0);
+        Some(replay)
     }
 
-    /// Creates the replay of a live cursor subscription that is about to fall behind.
-    fn catch_up(cores: usize) -> Box<Self> {
-        let (paging, cursors) = (Paging::new([]), Some(Box::new(CursorReplay::catch_up(cores))));
-        Box::new(Self { paging, live: true, announced: HashMap::new(), cursors, turn: ReplayTurn::New })
+    fn empty(live: bool) -> Box<Self> {
+        Box::new(Self {
+            paging: Paging::new([]),
+            unread: CoreMask::NONE,
+            snapshots: CoreNumbers::default(),
+            reads_everything: false,
+            growth: 0,
+            live,
+            announced: HashMap::new(),
+            cursors: None,
+            turn: ReplayTurn::New,
+        })
     }
 
-    /// Returns the heap size in bytes of a replay, excluding its positions or cursors.
-    fn footprint(cores: usize) -> usize {
-        footprint::allocation(size_of::<Self>()) + Paging::<Cursor>::footprint(cores)
+    /// Returns the owners that a subscription's first replay reads.
+    pub(super) fn owners(&self) -> CoreMask {
+        self.snapshots.cores()
+    }
+
+    fn request(&self, snapshot: u64, phase: ReplayPhase) -> Cursor {
+        Cursor { snapshot, source: HistorySource::default(), announce: !self.reads_everything, live: self.live, phase }
+    }
+
+    /// Returns the first page request for an unread owner, or `None` if it has nothing to replay. `newest_live` is the
+    /// arrival number of its last event that this core has received.
+    fn first_request(&self, owner: CoreId, newest_live: u64) -> Option<Cursor> {
+        let snapshot = self.snapshots.get(owner)?;
+        // The owner sends this core every matching event that follows the registration.
+        let has_skipped_live = self.live && newest_live > snapshot;
+        match &self.cursors {
+            Some(cursors) => cursors.first_request(owner, snapshot, self.live, has_skipped_live),
+            None if self.reads_everything => Some(self.request(snapshot, ReplayPhase::everything())),
+            None => has_skipped_live
+                .then(|| self.request(snapshot, ReplayPhase::Positions { asked: VecDeque::new(), at: None })),
+        }
+    }
+
+    /// Returns how far a cursor subscription has been sent the events of an owner that is not live. Returns `None`
+    /// until that includes all events from before the registration.
+    fn behind_at(&self, owner: CoreId) -> Option<u64> {
+        let registered_at = self.snapshots.get(owner).unwrap_or(0);
+        self.cursors.as_ref()?.progress(owner).filter(|progress| *progress >= registered_at)
+    }
+
+    /// Returns whether the connection's other replays may run first, because they can tell what this one has delivered.
+    pub(super) fn can_yield(&self) -> bool {
+        self.cursors.is_some() && self.owners().iter().all(|owner| self.behind_at(owner).is_some())
+    }
+
+    /// Returns the heap size in bytes of a replay from `owners` owners that reads one at a time.
+    fn footprint(owners: usize) -> usize {
+        footprint::allocation(size_of::<Self>()) + CoreNumbers::footprint(owners) + Paging::<Cursor>::footprint(1)
+    }
+
+    /// Returns the bytes in use that the subscription's weight does not include.
+    fn measure_growth(&self) -> usize {
+        self.cursors.as_ref().map_or(0, |cursors| {
+            let per_walk = Paging::<Cursor>::footprint(1) + footprint::allocation(size_of::<ResumeWalk>());
+            let state = Self::footprint(0) + CursorReplay::footprint(cursors.owners().len());
+            let further_walks = self.paging.capacity().saturating_sub(1) * per_walk;
+            cursors.pending_bytes() + further_walks + if cursors.is_catch_up() { state } else { 0 }
+        })
     }
 }
 
 /// The events that a subscription delivers, which other subscriptions on its connection must not repeat.
 #[derive(Debug)]
 pub struct CoveredEvents {
-    /// For each owner, the arrival number after which all matching events are delivered, by catch-up or live. Valid
-    /// once the subscription is live on that owner.
-    pub since: Box<[u64]>,
+    /// For each watched owner, the arrival number after which all matching events are delivered, by catch-up or live.
+    /// Valid once the subscription is live on that owner.
+    pub(super) since: CoreNumbers,
     /// The earlier events that its replay reads.
     pub past: ReplayedEvents,
 }
@@ -202,6 +274,8 @@ pub struct Subscription {
     class: ClassId,
     membership: ClassMembership,
     stage: Stage,
+    /// The owners whose events can match the filter.
+    watched: CoreMask,
     id: Option<Arc<str>>,
     weight: SubscriptionWeight,
     /// The pending gap checks by session. Each is resolved by that session's next matching event (§3).
@@ -215,30 +289,56 @@ pub struct Subscription {
 /// The memory that a subscription uses, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SubscriptionWeight {
-    /// Including its class.
+    /// After its replay, including its class and [`ResumeWeight::kept`].
     pub whole: usize,
-    /// Excluding its class.
+    /// Excluding its class and its resume.
     pub own: usize,
+    pub(crate) resume: ResumeWeight,
+}
+
+/// The memory that a subscription uses because it does not begin with the next event, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ResumeWeight {
+    /// Held for the client's cursor, until the stream has opened and is levelled.
+    cursor: usize,
+    /// Held until the replay ends.
+    replay: usize,
+    /// Held after that: by pending gap checks, and on a WebSocket by [`CoveredEvents`].
+    pub(super) kept: usize,
+    /// Whether these bytes do not keep other subscriptions out (`consumers/memory.rs`).
+    pub(super) is_exempt: bool,
+}
+
+impl ResumeWeight {
+    /// Returns the bytes that the end of the replay releases.
+    pub(super) fn temporary_bytes(self) -> usize {
+        self.cursor + self.replay
+    }
+
+    pub(super) fn bytes(self) -> usize {
+        self.temporary_bytes() + self.kept
+    }
 }
 
 impl Subscription {
-    /// Creates a subscription that waits for `owners` to register it.
+    /// Creates a subscription that watches the owners in `watched`, and waits for those in `waiting` to confirm it.
     #[must_use]
     pub fn new(
         conn: ConnId,
         class: ClassId,
         id: Option<Arc<str>>,
         weight: SubscriptionWeight,
-        owners: CoreMask,
+        (watched, waiting): (CoreMask, CoreMask),
         replay: Option<Box<Replay>>,
         covered: Option<Box<CoveredEvents>>,
     ) -> Self {
-        let stage = Stage::Registering { waiting: owners, replay };
+        let stage = Stage::Registering { waiting, replay };
         Self {
             conn,
             class,
             membership: ClassMembership::Unlisted,
             stage,
+            watched,
             id,
             weight,
             gap_checks: None,
@@ -258,11 +358,25 @@ impl Subscription {
 
     /// Records a gap that an owner found while it registered this cursor subscription.
     pub(super) fn note_gap(&mut self, reason: GapReason) {
-        if let Stage::Registering { replay: Some(replay), .. } = &mut self.stage
-            && let Some(cursors) = &mut replay.cursors
-        {
+        if let Some(cursors) = self.registering_cursors() {
             cursors.note_gap(reason);
         }
+    }
+
+    /// Records that a registering subscription with a cursor has missed no event of `owner`.
+    pub(super) fn note_up_to_date(&mut self, owner: CoreId) {
+        if let Some(cursors) = self.registering_cursors() {
+            cursors.note_up_to_date(owner);
+        }
+    }
+
+    fn registering_cursors(&mut self) -> Option<&mut CursorReplay> {
+        let Stage::Registering { replay: Some(replay), .. } = &mut self.stage else { return None };
+        replay.cursors.as_deref_mut()
+    }
+
+    pub(super) fn watched(&self) -> CoreMask {
+        self.watched
     }
 
     #[must_use]
@@ -317,9 +431,7 @@ impl Subscription {
             if let Some(cursor) = replay.paging.cursor_mut(owner) {
                 cursor.snapshot = arrival;
             }
-            if let Some(cursors) = &mut replay.cursors {
-                cursors.on_registered(owner, arrival);
-            }
+            replay.snapshots.set(owner, arrival);
             covers_since(&mut self.covered, owner, arrival);
         }
         if !waiting.is_empty() {
@@ -334,10 +446,10 @@ impl Subscription {
 
     /// Records where a subscription without a replay begins: after the arrival numbers that the core had received when
     /// the client got its confirmation.
-    pub fn begin(&mut self, arrived: &[u64]) {
+    pub(super) fn begin(&mut self, delivered: &LiveCursor) {
         if self.is_live() {
-            for (owner, arrival) in (0u16..).map(CoreId).zip(arrived) {
-                covers_since(&mut self.covered, owner, *arrival);
+            for owner in self.watched.iter() {
+                covers_since(&mut self.covered, owner, delivered.arrival(owner));
             }
         }
     }
@@ -375,6 +487,19 @@ impl Subscription {
         }
     }
 
+    /// Makes the next unread owner the one to read, and finishes those before it that have nothing to replay. No page
+    /// may be outstanding. `newest_live` has each owner's last event that this core has received.
+    pub(super) fn queue_next_owner(&mut self, newest_live: &[u64]) {
+        while let Some(replay) = self.replay_mut()
+            && let Some(owner) = replay.unread.pop()
+        {
+            match replay.first_request(owner, newest_live[usize::from(owner.0)]) {
+                Some(cursor) => return replay.paging.push_first(owner, cursor),
+                None => self.on_owner_replayed(owner),
+            }
+        }
+    }
+
     /// Switches to live delivery for an owner that is fully replayed, unless the subscription is replay-only.
     pub fn on_owner_replayed(&mut self, owner: CoreId) {
         if let Stage::Replaying { live, replay } = &mut self.stage
@@ -387,9 +512,11 @@ impl Subscription {
 
     /// Stops a cursor subscription's live delivery from `owner`, whose events after the arrival number `after` must be
     /// replayed. Does nothing if that owner is not live.
-    pub(super) fn fall_behind(&mut self, owner: CoreId, after: u64, cores: usize) {
+    pub(super) fn fall_behind(&mut self, owner: CoreId, after: u64) {
         if self.is_live() {
-            self.stage = Stage::Replaying { live: CoreMask::all(cores), replay: Replay::catch_up(cores) };
+            let mut replay = Replay::empty(true);
+            replay.cursors = Some(Box::new(CursorReplay::catch_up(self.watched)));
+            self.stage = Stage::Replaying { live: self.watched, replay };
         }
         if let Stage::Replaying { live, replay } = &mut self.stage
             && let Some(cursors) = &mut replay.cursors
@@ -422,7 +549,11 @@ impl Subscription {
     /// Returns the arrival number up to which an owner's events have been delivered, or `u64::MAX` if they are
     /// delivered live. Returns `None` until that owner's earlier events have been replayed.
     pub(super) fn delivered_until(&self, owner: CoreId) -> Option<u64> {
-        if self.is_live_with(owner) { Some(u64::MAX) } else { self.cursor_replay()?.0.behind_at(owner) }
+        match &self.stage {
+            _ if self.is_live_with(owner) => Some(u64::MAX),
+            Stage::Replaying { replay, .. } => replay.behind_at(owner),
+            Stage::Registering { .. } | Stage::Live => None,
+        }
     }
 
     /// Returns the cursor for a page of the replay to advance, and the bytes queued since the last cursor.
@@ -431,11 +562,24 @@ impl Subscription {
     }
 
     /// Returns the bytes that are charged only while the current replay lasts, in addition to the weight.
-    pub(super) fn replay_charge(&self, cores: usize) -> usize {
-        self.cursor_replay().map_or(0, |(replay, _)| {
-            let state = Replay::footprint(cores) + CursorReplay::footprint(cores);
-            replay.pending_bytes() + if replay.is_catch_up() { state } else { 0 }
-        })
+    pub(super) fn replay_growth(&self) -> usize {
+        if let Stage::Replaying { replay, .. } = &self.stage { replay.growth } else { 0 }
+    }
+
+    /// Updates [`Subscription::replay_growth`] to what the replay uses now, and returns it.
+    pub(super) fn update_replay_growth(&mut self) -> usize {
+        let Some(replay) = self.replay_mut() else { return 0 };
+        replay.growth = replay.measure_growth();
+        replay.growth
+    }
+
+    /// Removes from the weight what the resume no longer uses. Returns that size in bytes.
+    pub(super) fn release_resume(&mut self) -> usize {
+        let is_level = self.cursor_replay().is_some_and(|(replay, _)| !replay.is_levelling());
+        let (is_live, keeps_nothing) = (self.is_live(), self.covered.is_none() && self.gap_checks.is_none());
+        let ResumeWeight { cursor, replay, kept, .. } = &mut self.weight.resume;
+        let parts = [(cursor, is_live || is_level), (replay, is_live), (kept, is_live && keeps_nothing)];
+        parts.into_iter().filter(|(_, is_unused)| *is_unused).map(|(bytes, _)| std::mem::take(bytes)).sum()
     }
 
     /// Makes the subscription live once every owner has been read.
@@ -480,44 +624,58 @@ impl Subscription {
 
 /// Records that the subscription delivers an owner's events after `arrival`.
 fn covers_since(covered: &mut Option<Box<CoveredEvents>>, owner: CoreId, arrival: u64) {
-    if let Some(since) = covered.as_mut().and_then(|covered| covered.since.get_mut(usize::from(owner.0))) {
-        *since = arrival;
+    if let Some(covered) = covered {
+        covered.since.set(owner, arrival);
     }
 }
 
-/// Returns the bytes that a subscription uses, excluding its class. Each resume position is counted three times: in the
-/// replay's cursor, in [`CoveredEvents`] and as a pending gap check.
-#[must_use]
-pub fn own_footprint(id: Option<&str>, from: &SubscriptionStart, live: bool, cores: usize) -> usize {
+/// Returns the bytes that a live subscription to `watched` owners uses, excluding its class and its resume.
+pub(super) fn own_footprint(id: Option<&str>, watched: usize) -> usize {
     const FIXED: usize = size_of::<Subscription>()
         + 2 * size_of::<usize>()
         + footprint::item::<SubRef>()
         + footprint::item::<GroupMember<SubRef>>();
-    const POSITION: usize =
-        footprint::item::<Asked>() + size_of::<Asked>() + footprint::table_entry::<(Arc<str>, PendingGap)>();
     let named = id.map_or(0, |id| {
-        let covered =
-            footprint::allocation(size_of::<CoveredEvents>()) + footprint::allocation(cores * size_of::<u64>());
+        let covered = footprint::allocation(size_of::<CoveredEvents>()) + CoreNumbers::footprint(watched);
         let indexed =
             footprint::table_entry::<(Arc<str>, Vec<SubRef>)>() + footprint::allocation(4 * size_of::<SubRef>());
         footprint::text(id.len()) + indexed + covered
     });
-    let positions = match from {
-        // Without a `CoveredEvents` to share the name with, a pending gap check copies it.
+    FIXED + named
+}
+
+/// Returns the bytes that a subscription to `watched` owners uses in order to begin at `from`.
+pub(super) fn resume_footprint(from: &SubscriptionStart, live: bool, is_socket: bool, watched: usize) -> ResumeWeight {
+    let mut cursor = 0;
+    let (replay, kept) = match from {
+        _ if live && from.is_now() => (0, 0),
+        SubscriptionStart::Now | SubscriptionStart::All => (Replay::footprint(watched), 0),
         SubscriptionStart::Positions(asked) => {
-            let copies = if id.is_some() { 1 } else { 2 };
-            asked.iter().map(|asked| POSITION + copies * footprint::text(asked.session.len())).sum()
+            let names: usize = asked.iter().map(|asked| footprint::text(asked.session.len())).sum();
+            let owners = asked.len().min(CORES_MAX);
+            let lists =
+                owners * footprint::allocation(4 * size_of::<Asked>()) + asked.len() * footprint::item::<Asked>();
+            let replay = Replay::footprint(watched + owners) + Paging::<Cursor>::footprint(owners) + lists;
+            let gap_checks = asked.len() * footprint::table_entry::<(Arc<str>, PendingGap)>();
+            // A WebSocket's positions share their names. On SSE, a pending gap check copies its name.
+            if is_socket {
+                (replay, names + gap_checks + size_of_val(&asked[..]))
+            } else {
+                (replay + names, names + gap_checks)
+            }
         }
-        SubscriptionStart::Now | SubscriptionStart::All | SubscriptionStart::Cursor(CursorStart::Now) => 0,
         SubscriptionStart::Cursor(start) => {
-            // The cursor is kept as it was sent, and as a resume point.
-            let cursor = if let CursorStart::After(cursor) = start { 2 * cursor.footprint() } else { 0 };
-            footprint::allocation(size_of::<ResumePoint>() + cursor) + CursorReplay::footprint(cores)
+            let entries =
+                if let CursorStart::After(cursor) = start { footprint::allocation(cursor.footprint()) } else { 0 };
+            let point = if entries > 0 {
+                footprint::allocation(2 * size_of::<usize>() + size_of::<ResumePoint>()) + entries
+            } else {
+                0
+            };
+            let kept = if is_socket { point } else { 0 };
+            cursor = entries + point - kept;
+            (Replay::footprint(watched) + CursorReplay::footprint(watched), kept)
         }
     };
-    let replay = match from {
-        _ if live && from.is_now() => 0,
-        _ => Replay::footprint(cores),
-    };
-    FIXED + named + positions + replay
+    ResumeWeight { cursor, replay, kept, is_exempt: false }
 }

@@ -16,7 +16,7 @@ pub struct Budgets {
     pub batch_events: usize,
     /// Events after which an owner begins no further input.
     pub events: usize,
-    /// Page requests that an owner serves.
+    /// Page requests that an owner serves. A core may have twice as many in flight.
     pub pages: usize,
     /// Bytes of events examined for one page, whether or not they match.
     pub page_scan_bytes: usize,
@@ -58,7 +58,7 @@ impl Budgets {
             lowered_bytes: 256,
             batch_events: 4,
             events: 8,
-            pages: 4,
+            pages: 2,
             page_scan_bytes: 4 << 10,
             scan_bytes: 4 << 10,
             list_looks: 8,

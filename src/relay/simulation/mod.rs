@@ -8,6 +8,7 @@ mod client;
 mod cursors;
 mod isolation;
 mod replay;
+mod scale;
 mod slices;
 mod world;
 

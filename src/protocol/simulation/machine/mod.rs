@@ -190,6 +190,22 @@ impl<P: Protocol> Machine<P> {
         self.cores[core].out.end_turn(random.chance(1, 3));
     }
 
+    /// Runs an iteration of every core that handles only messages, and so costs nothing per socket. Returns whether
+    /// messages or work are left.
+    pub(crate) fn exchange_mail(&mut self, random: &mut Random) -> bool {
+        let has_mail = |core: &Core<P>| core.lanes.iter().flatten().any(|lane| !lane.is_empty());
+        for core in 0..self.cores.len() {
+            while has_mail(&self.cores[core]) {
+                self.take_mail(core, random);
+            }
+            let node = &mut self.cores[core];
+            node.work = node.protocol.on_turn(&mut node.out);
+            node.out.end_turn(true);
+            self.dispatch(core);
+        }
+        self.cores.iter().any(|core| core.work == Work::Left || has_mail(core))
+    }
+
     /// Advances an idle core's clock to its next timer, if any. Then runs an iteration, as after every poll.
     pub(crate) fn sleep(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];

@@ -212,6 +212,11 @@ impl Directory {
         self.tombstones.forgotten_arrival()
     }
 
+    /// Returns an arrival number that no event of a session, buffered or evicted, exceeds.
+    pub(crate) fn newest_arrival(&self) -> u64 {
+        self.changes.newest_tick().max(self.tombstones.evicted_arrival()).max(self.forgotten_arrival())
+    }
+
     /// Raises [`Directory::forgotten_arrival`] to that of an earlier process.
     pub(crate) fn forget_until(&mut self, arrival: u64) {
         self.tombstones.forget(arrival);

@@ -92,29 +92,28 @@ impl Consumers {
 
     /// Makes a subscription with a cursor replay an event, and the later ones of its owner, once its queue has drained.
     fn postpone(&mut self, out: &mut dyn Outbox, sub: SubRef, (owner, arrival): Arrived) {
-        let (uses_cursors, cores) = (self.uses_cursors(sub), self.shared.owners.cores());
+        let uses_cursors = self.uses_cursors(sub);
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
         if uses_cursors && subscription.is_live_with(owner) {
             self.metrics.replays.add(u64::from(subscription.is_live()));
-            let before = subscription.replay_charge(cores);
-            subscription.fall_behind(owner, arrival - 1, cores);
-            self.shared.remember(&self.metrics, before, subscription.replay_charge(cores));
+            subscription.fall_behind(owner, arrival - 1);
             out.notify_drained(subscription.conn());
+            self.charge_growth(sub);
         }
     }
 
-    /// Charges the memory of a cursor replay's `next` page request. If memory is short, the request is made smaller.
-    pub(crate) fn charge_walk(&mut self, sub: SubRef, next: Option<&mut Cursor>) {
+    /// Records the size of a cursor replay's `next` page request. If memory is short, the request is made smaller.
+    pub(crate) fn fit_walk(&mut self, sub: SubRef, next: Option<&mut Cursor>) {
         let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
         let Some(cursors) = replay.and_then(|replay| replay.cursors.as_mut()) else { return };
         let mut bytes = 0;
         if let Some(Cursor { phase: ReplayPhase::Resume(walk), .. }) = next {
-            if self.shared.remembers_too_much(walk.pending_bytes().saturating_sub(cursors.pending_bytes())) {
+            if self.shared.replays_too_much(walk.pending_bytes().saturating_sub(cursors.pending_bytes())) {
                 shorten_round(walk, MERGED_SESSIONS_MIN);
             }
             bytes = walk.pending_bytes();
         }
-        self.shared.remember(&self.metrics, cursors.replace_pending_bytes(bytes), bytes);
+        cursors.set_pending_bytes(bytes);
     }
 
     /// Records that a connection has been sent a command as its target, so that a replay does not repeat the command.

@@ -104,11 +104,12 @@ impl Consumers {
     /// Starts the replay of a registered cursor subscription, with its first cursor and the gap that the owners found.
     pub(crate) fn open_with_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
-        let Some(Replay { paging, cursors: Some(cursors), live, .. }) = replay else {
+        let Some(Replay { unread, snapshots, cursors: Some(cursors), .. }) = replay else {
             self.send_own_cursor(out, sub, None);
             return self.send_live_marker(out, sub);
         };
-        let (opening, gap) = (cursors.open(paging, *live, &self.cursor), cursors.gap());
+        let (opening, gap) = (cursors.open(snapshots, unread, &self.cursor), cursors.gap());
+        self.release_resume(sub);
         self.send_own_cursor(out, sub, opening.as_ref().map(String::as_bytes));
         if let Some(reason) = gap {
             self.send_gap(out, sub, reason);
@@ -118,16 +119,15 @@ impl Consumers {
     /// Continues a cursor subscription's replay after every queued owner has been read.
     pub(crate) fn on_owners_read(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let (conn, charge) = (subscription.conn(), subscription.replay_charge(self.shared.owners.cores()));
-        let Some(Replay { paging, cursors: Some(cursors), live, .. }) = subscription.replay_mut() else { return };
+        let conn = subscription.conn();
+        let Some(Replay { unread, cursors: Some(cursors), live, .. }) = subscription.replay_mut() else { return };
         if cursors.is_levelling() {
-            if let Some(text) = cursors.end_pass(paging, *live, &self.cursor) {
+            if let Some(text) = cursors.end_pass(unread, &self.cursor) {
                 self.send_own_cursor(out, sub, Some(text.as_bytes()));
             }
         } else if *live {
             let is_catch_up = cursors.is_catch_up();
-            subscription.end_replay();
-            self.shared.remember(&self.metrics, charge, 0);
+            self.end_replay(out, sub);
             if is_catch_up {
                 self.send_cursor(out, conn)
             } else {
