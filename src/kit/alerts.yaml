@@ -45,6 +45,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses over 90% of its {{ $labels.what }} limit. Raise the limit or reduce the load."
+      - alert: AepRelayActiveSessionsEvicted
+        expr: increase(aep_relay_active_sessions_evicted_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} evicts sessions that are still active, so consumers that resume them miss events. Raise AEP_MAX_SESSIONS."
       - alert: AepRelayDescriptorsShort
         expr: process_open_fds / process_max_fds > 0.9 and on (job, instance) aep_relay_build_info
         for: 5m

@@ -180,6 +180,16 @@ tests:
             exp_annotations: { summary: "r moved deliveries to the dead-letter queue. Inspect them with aep-relay dlq list." }
   - interval: 1m
     input_series:
+      - { series: 'aep_relay_active_sessions_evicted_total{job="aep-relay", instance="r"}', values: 7x10 8x20 }
+    alert_rule_test:
+      - { alertname: AepRelayActiveSessionsEvicted, eval_time: 10m }
+      - alertname: AepRelayActiveSessionsEvicted
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r evicts sessions that are still active, so consumers that resume them miss events. Raise AEP_MAX_SESSIONS." }
+  - interval: 1m
+    input_series:
       - { series: 'aep_relay_session_queue_full_total{job="aep-relay", instance="r"}', values: 7x10 8x20 }
     alert_rule_test:
       - { alertname: AepRelayQueueFull, eval_time: 10m }

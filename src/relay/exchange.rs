@@ -7,6 +7,8 @@
 
 pub(crate) mod cluster;
 
+use tracing::warn;
+
 use crate::engine::service::{ConnId, CoreId, Mail, Outbox, Post};
 use crate::ops::metrics::EvictionCause;
 use crate::protocol::binding::event_stream;
@@ -177,6 +179,22 @@ impl Relay {
                 Some(CapStep::Answer(answer)) => self.send_reply(out.outbox(), answer),
                 None => return,
             }
+        }
+    }
+
+    /// Counts the evicted sessions that were still active, and logs a warning at most once a minute.
+    pub(super) fn report_active_evictions(&mut self, out: &mut dyn Outbox) {
+        let (now, count) = (out.now(), self.owner.take_active_evictions(out.now()));
+        if count == 0 {
+            return;
+        }
+        out.extra_metrics().active_sessions_evicted.add(count);
+        if self.shared.counts.active_evictions.record(now).is_some() {
+            warn!(
+                limit = self.shared.limits.sessions_max,
+                "AEP_MAX_SESSIONS is reached: evicting sessions that got an event in the last minute, so consumers \
+                 that resume them will miss events; raise the limit"
+            );
         }
     }
 

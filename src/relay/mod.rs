@@ -281,6 +281,7 @@ impl Relay {
     /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's reader.
     fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
         if !self.inflow.had_large() {
+            self.owner.note_time(out.out().now());
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
             self.inflow.record_processed(largest);
         }
@@ -303,6 +304,9 @@ impl Relay {
         self.flush_websocket_events(out);
         self.parties.end_claims(&mut self.sent);
         self.enforce_session_limit(out);
+        if self.owner.has_evicted() {
+            self.report_active_evictions(out.outbox());
+        }
         self.send_outgoing(out);
     }
 

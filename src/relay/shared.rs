@@ -67,6 +67,8 @@ pub struct Counts {
     replay_bytes: CacheAligned<AtomicUsize>,
     /// Throttles the warning that this limit is reached.
     refusals: LogThrottle,
+    /// Throttles the warning that active sessions are evicted.
+    pub(crate) active_evictions: CacheAligned<LogThrottle>,
     /// Every core writes this for each batch.
     tick: CacheAligned<AtomicU64>,
     /// The number of sessions minus the reserved evictions. It can be briefly negative if the memory budget evicts a
@@ -99,6 +101,7 @@ impl Shared {
                 remembered_bytes: CacheAligned(AtomicUsize::new(0)),
                 replay_bytes: CacheAligned(AtomicUsize::new(0)),
                 refusals: LogThrottle::default(),
+                active_evictions: CacheAligned(LogThrottle::default()),
                 tick: CacheAligned(AtomicU64::new(1)),
                 sessions: CacheAligned(AtomicIsize::new(0)),
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),

@@ -27,6 +27,21 @@ fn expect_said_once(relay: &Relay, said: &str) {
     assert_eq!(relay.stderr().matches(said).count(), 1, "{}", relay.stderr());
 }
 
+#[test]
+fn evicting_active_sessions_is_counted_and_logged_once() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_CORES", 4).env("AEP_MAX_SESSIONS", 3);
+    });
+    let publish = |numbers: std::ops::Range<u32>| {
+        numbers.for_each(|number| relay.publish(&[event(&format!("s{number}"), 0).build()]));
+    };
+    publish(0..3);
+    assert_eq!(relay.metric("active_sessions_evicted", ""), 0);
+    publish(3..10);
+    wait_until("each eviction is counted", || relay.metric("active_sessions_evicted", "") == 7);
+    expect_said_once(&relay, "AEP_MAX_SESSIONS is reached");
+}
+
 /// A filter on one attribute with that many values, all of them different.
 fn values(prefix: &str, count: usize) -> String {
     let values: Vec<String> = (0..count).map(|index| format!("\"{prefix}{index}\"")).collect();

@@ -28,6 +28,9 @@ table! {
     /// Changed or missing certificate, key and token files that the relay cannot use. It keeps their previous content.
     unusable_files: Gauge,
 
+    /// Sessions that the session limit evicted although they had got an event in the last minute.
+    active_sessions_evicted: Counter,
+
     /// Posted events that were rejected because every matching tracked subscription was full.
     session_queue_full: Counter,
 

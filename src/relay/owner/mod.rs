@@ -12,6 +12,7 @@
 //! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the session
 //! count changes, so a core that sees the new count also sees the new tick.
 
+mod activity;
 pub mod claims;
 pub(crate) mod cold;
 pub(crate) mod commands;
@@ -32,6 +33,7 @@ use crossbeam_channel::Sender;
 
 use crate::base::buckets::Change;
 use crate::base::segment_pool::SegmentPool;
+use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::{CoreMetrics, EvictionCause};
 use crate::protocol::owners::CoreMask;
@@ -47,6 +49,7 @@ use crate::relay::mail::page::{Cursor, Page, PageItem, PageRequest, PageRequeste
 use crate::relay::mail::{
     CursorRegistration, Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQueue, Routed, SubRef,
 };
+use crate::relay::owner::activity::SessionActivity;
 use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::directory::{Directory, SessionId};
 use crate::relay::owner::history::SessionRanking;
@@ -102,6 +105,7 @@ pub struct Owner {
     core: CoreId,
     shared: Arc<Shared>,
     directory: Directory,
+    activity: SessionActivity,
     commands: OwnerCommands,
     interest: Index<CoreId>,
     inputs: VecDeque<(CoreId, OwnerInput)>,
@@ -134,6 +138,7 @@ impl Owner {
             )),
             shared,
             commands: OwnerCommands::new(Arc::clone(&metrics)),
+            activity: SessionActivity::default(),
             interest: Index::default(),
             inputs: VecDeque::new(),
             waiting_bytes: 0,
@@ -496,10 +501,29 @@ impl Owner {
         match self.directory.oldest() {
             Some((oldest, session)) if oldest == tick => {
                 self.evict(session, cause);
+                if cause == EvictionCause::Sessions {
+                    self.activity.on_evicted(tick);
+                }
                 true
             }
             _ => false,
         }
+    }
+
+    /// Notes the time before [`Owner::run`], to tell later which sessions were written recently.
+    #[inline]
+    pub(crate) fn note_time(&mut self, now: Now) {
+        self.activity.sample(now, || self.directory.newest().next().map_or(0, |(tick, ..)| tick));
+    }
+
+    /// Returns whether the session limit has evicted a session since [`Owner::take_active_evictions`].
+    pub(crate) fn has_evicted(&self) -> bool {
+        self.activity.has_evicted()
+    }
+
+    /// Returns how many active sessions the session limit has evicted since the last call.
+    pub(crate) fn take_active_evictions(&mut self, now: Now) -> u64 {
+        self.activity.take_active_evictions(now)
     }
 
     /// Unblocks the queue after another core has replied to an eviction request. The write is retried either way.

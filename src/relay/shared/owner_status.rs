@@ -16,7 +16,7 @@ const NO_SESSION: u64 = u64::MAX;
 /// A value that shares no cache line with another. Processors fetch 64-byte lines in pairs.
 #[derive(Debug)]
 #[repr(align(128))]
-pub(super) struct CacheAligned<T>(pub(super) T);
+pub(crate) struct CacheAligned<T>(pub(super) T);
 
 impl<T> Deref for CacheAligned<T> {
     type Target = T;
