@@ -81,8 +81,11 @@ use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_limit_rows, rows};
 use unknown::UnknownVariables;
 
 const PORT_DEFAULT: u16 = 8787;
-/// The resolution at which defaults are scaled down to fit the memory budget.
+/// The resolution at which defaults are scaled to fit the memory budget.
 const SHARES: usize = 1 << 10;
+/// The defaults of the total memory limits and of the connection limit are multiplied by the memory budget divided by
+/// this, rounded down. They then take about half of the budget.
+const GROWTH_BYTES: usize = 8 << 30;
 /// The relay warns if the descriptor limit allows fewer connections.
 const FEW_CONNECTIONS: usize = 1000;
 /// The default connection limit, if the descriptor limit allows it.
@@ -595,7 +598,7 @@ fn fit_to_memory(
     cores: usize,
     bounds: impl Fn(usize) -> Result<AllLimits, ConfigError>,
 ) -> Result<(AllLimits, bool), ConfigError> {
-    let (mut fits, mut too_much) = (0, SHARES + 1);
+    let (mut fits, mut too_much) = (0, SHARES * (memory / GROWTH_BYTES).max(1) + 1);
     while too_much - fits > 1 {
         let share = usize::midpoint(fits, too_much);
         if bounds(share)?.memory_budget(cores).total_bytes() <= memory { fits = share } else { too_much = share }
@@ -617,9 +620,11 @@ fn bounds(
     let defaults = Limits { tls, cluster, ..Limits::default() };
     // Buffers that must hold whole bodies get at most half of the memory.
     let body_bytes_max = defaults.body_bytes_max.min(memory / 2 / Limits::bodies_min(cores)).max(1);
-    let connections_max = scaled(machine.connections(cores).min(CONNECTIONS_DEFAULT)).max(1);
+    let possible = machine.connections(cores).min(limits::CONNECTIONS_MAX);
+    let connections_max = scaled(possible.min(CONNECTIONS_DEFAULT)).min(possible).max(1);
+    let waiting_bytes_max = defaults.devices.waiting_bytes_max.max(scaled(defaults.devices.waiting_bytes_max));
     // A write queue default of 0 is raised to its minimum, whatever the share.
-    let devices = DeviceLimits { on: devices, ..defaults.devices };
+    let devices = DeviceLimits { on: devices, waiting_bytes_max, ..defaults.devices };
     let defaults = Limits { sessions, devices, body_bytes_max, connections_max, write_queue_bytes_max: 0, ..defaults };
     resolve_limit_rows(settings, AllLimits { released: defaults, core: CoreSettings::default() }, cores, scaled)
 }

@@ -135,7 +135,7 @@ const TABLE: &[SettingRow] = &[
         flag: "max-connections",
         heading: "Listening",
         help: "Maximum open connections. Further clients get 503",
-        default: Some("default: 100000, or fewer if the open-file limit requires it"),
+        default: Some("default: 100000, scaled with --memory, or fewer if the open-file limit requires it"),
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.connections_max, max: limits::CONNECTIONS_MAX },
     },
@@ -338,7 +338,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "memory",
         heading: "Memory",
-        help: "Total memory budget. Memory and connection limits that you have not set are reduced to fit it",
+        help: "Total memory budget. Memory and connection limits that you have not set are reduced to fit it. From 16 GiB, they grow with it",
         default: Some("default: 75% of the smallest of RAM, the cgroup limit and ulimit -v"),
         reloadable: false,
         kind: SettingKind::Custom("BYTES"),
@@ -556,6 +556,9 @@ pub(super) fn in_units(bytes: usize) -> String {
     whole.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
 
+/// Queues that only bridge short delays. More memory would not let the relay serve more, so their defaults never grow.
+const FIXED_QUEUES: [&str; 2] = ["delivery-bytes", "cluster-publish-bytes"];
+
 /// Resolves the table's limits, starting from the defaults in `limits`. `scaled` scales the [`SettingKind::Memory`]
 /// defaults. Limits that depend on others are resolved in a second pass: a default below the minimum is raised, and an
 /// explicit value below it is refused.
@@ -600,7 +603,9 @@ pub(super) fn resolve_limit_rows(
             SettingKind::Memory { field, min, why } => {
                 let min = min(&limits, cores);
                 let field = field(&mut limits);
-                *field = settings.bytes(row.flag, scaled(*field).max(min), min..=BYTES_MAX, why)?;
+                let default =
+                    if FIXED_QUEUES.contains(&row.flag) { scaled(*field).min(*field) } else { scaled(*field) };
+                *field = settings.bytes(row.flag, default.max(min), min..=BYTES_MAX, why)?;
             }
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::limits::FRAMING_BYTES;
 
-const MACHINE: Machine = Machine { cores: 2, descriptors: 20_000, memory: 64 << 30 };
+const MACHINE: Machine = Machine { cores: 2, descriptors: 20_000, memory: 20 << 30 };
 
 fn resolve_with(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let raw = CommandLine::parse(["aep-relay"].iter().chain(arguments)).unwrap();
@@ -340,7 +340,7 @@ fn within(memory: &str, arguments: &[&str]) -> Config {
 #[test]
 fn unset_limits_shrink_to_fit_the_memory_budget() {
     let whole = resolve_with(&[], &[]).unwrap();
-    assert_eq!(whole.memory, 48 << 30);
+    assert_eq!(whole.memory, 15 << 30);
     for memory in [100, 225, 768, 3000usize] {
         let config = within(&format!("{memory}MiB"), &[]);
         let total = config.budget().total_bytes();
@@ -355,6 +355,27 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
     assert!(!whole.notices().iter().any(|line| line.contains("AEP_MEMORY")));
     assert_eq!(within("3000MiB", &[]).limits.body_bytes_max, 16 << 20);
     assert!(within("225MiB", &[]).limits.body_bytes_max > 4 << 20);
+}
+
+#[test]
+fn unset_totals_grow_with_the_memory_budget() {
+    let resolve = |cores: &str, memory: &str, more: &str| {
+        let raw = CommandLine::parse(["aep-relay", "--cores", cores, "--memory", memory, more]).unwrap();
+        let config = Config::resolve(&raw, &|_| None, Machine { descriptors: 1 << 20, ..MACHINE }).unwrap();
+        assert!(config.budget().total_bytes() <= config.memory && !config.is_scaled, "{memory}");
+        config.limits
+    };
+    for (cores, memory, times) in [("2", "15GiB", 1), ("2", "16GiB", 2), ("8", "64GiB", 8), ("64", "512GiB", 64)] {
+        let limits = resolve(cores, memory, "--port=0");
+        let totals = [limits.remembered_bytes_max, limits.backlog_bytes_max, limits.receiving_bytes_max];
+        assert_eq!((totals, limits.replay_bytes_max), ([times * (512 << 20); 3], times << 30), "{memory}");
+        assert_eq!(limits.connections_max, (times * 100_000).min(1_000_000), "{memory}");
+        assert_eq!((limits.sessions_max, limits.delivery_bytes_max), (500, 64 << 20), "{memory}");
+    }
+    // An explicit limit is kept, and the others grow only as far as the rest of the budget allows.
+    let beside = resolve("2", "64GiB", "--buffer-bytes=56GiB");
+    assert!(((1 << 30)..(2 << 30)).contains(&beside.remembered_bytes_max), "{}", beside.remembered_bytes_max);
+    assert_eq!(within("512GiB", &[]).limits.connections_max, MACHINE.connections(2));
 }
 
 #[test]
