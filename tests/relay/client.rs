@@ -104,8 +104,7 @@ impl Running {
     }
 
     fn interrupt(&self) {
-        let status = Command::new("sh").arg("-c").arg(format!("kill -INT {}", self.child.id())).status();
-        assert!(status.unwrap().success());
+        program::signal(self.child.id(), "INT");
     }
 
     #[track_caller]
@@ -124,15 +123,6 @@ impl Drop for Running {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// A port that nobody listens on.
-fn free_port() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
-}
-
-fn numbered(session: &str, seqs: std::ops::Range<u64>) -> Vec<String> {
-    seqs.map(|seq| event(session, seq).build()).collect()
 }
 
 /// Offers an event; whether somebody has accepted it.
@@ -157,7 +147,7 @@ fn a_tail_by_websocket_comes_back_as_well() {
 
 /// An emitter goes on publishing through all of it, and each life of the relay begins with a session that is new.
 fn through_restarts(restarts: usize, arguments: &[&str]) {
-    let address = free_port();
+    let address = free_address();
     let tail = Running::start(client(address, None, arguments));
     tail.wait_for_notice("trying again");
     let is_over = Arc::new(AtomicBool::new(false));
@@ -340,7 +330,7 @@ fn the_first_bad_line_is_named_and_all_ahead_of_it_are_published() {
 
 #[test]
 fn a_publisher_waits_for_its_relay() {
-    let address = free_port();
+    let address = free_address();
     let mut publishing = client(address, None, &["pub"]);
     publishing.stdin(Stdio::piped());
     let mut publishing = Running::start(publishing);
@@ -415,7 +405,7 @@ fn a_check_ends_as_monitoring_plugins_do() {
     assert_eq!(checked(&run(&relay, &["check", "--warn=0", "--critical=0"]), 2), ("AEP CRITICAL".to_owned(), 8));
     let output = client(relay.address(), Some("wrong"), &["check"]).output().unwrap();
     assert_eq!(checked(&output, 3), ("AEP UNKNOWN".to_owned(), 0));
-    let output = client(relay.address(), None, &["check", &format!("http://{}", free_port())]).output().unwrap();
+    let output = client(relay.address(), None, &["check", &format!("http://{}", free_address())]).output().unwrap();
     assert_eq!(checked(&output, 2), ("AEP CRITICAL".to_owned(), 0));
 }
 
@@ -425,7 +415,7 @@ fn check_takes_a_url_flag_and_names_the_step_that_failed_or_was_slow() {
         options.env("AEP_MAX_BODY", 200);
     });
     let url = format!("--url=http://{}", relay.address());
-    let report = printed(&client(free_port(), None, &["check", &url]).output().unwrap(), 2);
+    let report = printed(&client(free_address(), None, &["check", &url]).output().unwrap(), 2);
     assert!(report.starts_with("AEP CRITICAL: step publish failed: "), "{report}");
     let report = printed(&run(&Relay::plain(), &["check", "--warn=0ms", "--critical=1m"]), 1);
     assert!(report.starts_with("AEP WARNING: step ") && report.contains("was too slow"), "{report}");
@@ -470,7 +460,7 @@ fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
         (r#"tail --agent=a --filter={"agent":"b"}"#, 1, "--agent conflicts with the agent key"),
     ] {
         let arguments: Vec<&str> = arguments.split(' ').collect();
-        let mut command = Running::start(client(free_port(), None, &arguments));
+        let mut command = Running::start(client(free_address(), None, &arguments));
         assert_eq!(command.status(), Some(status), "{arguments:?}");
         command.wait_for_notice(error);
     }
@@ -478,7 +468,7 @@ fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
 
 #[test]
 fn every_command_has_help_and_wrong_arguments_are_one_line() {
-    let address = free_port();
+    let address = free_address();
     let output = client(address, None, &["--help"]).output().unwrap();
     let help = printed(&output, 0);
     for command in ["tail", "pub", "send", "roster", "check"] {

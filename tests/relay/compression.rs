@@ -334,8 +334,7 @@ fn consumers_with_other_ceilings_get_their_own_events_when_compressors_run_out()
 
 #[test]
 fn consumers_with_different_grants_never_share_a_compressor() {
-    let directory = crate::support::scratch("compressed-grants");
-    std::fs::create_dir_all(&directory).unwrap();
+    let directory = crate::support::scratch_directory("compressed-grants");
     let token = |name: &str| name.repeat(32);
     let config = ["a", "b"].map(|name| {
         let file = directory.join(name);

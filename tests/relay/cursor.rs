@@ -31,8 +31,7 @@ struct SnapshotFile(PathBuf);
 
 impl SnapshotFile {
     fn new(name: &str) -> Self {
-        let directory = crate::support::scratch(&format!("cursor-{name}"));
-        fs::create_dir_all(&directory).unwrap();
+        let directory = crate::support::scratch_directory(&format!("cursor-{name}"));
         Self(directory.join("relay.snapshot"))
     }
 

@@ -16,12 +16,6 @@ fn builder() -> ServerBuilder {
     Server::builder().set("port", "0").set("cores", "2")
 }
 
-fn directory(name: &str) -> PathBuf {
-    let directory = crate::support::scratch(&format!("embedded-{name}"));
-    fs::create_dir_all(&directory).unwrap();
-    directory
-}
-
 fn text(path: PathBuf) -> String {
     path.into_os_string().into_string().unwrap()
 }
@@ -62,7 +56,7 @@ fn two_relays_in_one_process_share_no_events_or_tokens() {
 
 #[test]
 fn dropping_the_handle_writes_the_snapshot() {
-    let builder = builder().set("snapshot", text(directory("drop").join("snapshot")));
+    let builder = builder().set("snapshot", text(scratch_directory("drop").join("snapshot")));
     let event = event("s", 1).build();
     let relay = builder.clone().start().unwrap();
     assert_eq!(exchange(address(&relay), "POST", "/events", &[JSON], &event).status, 202);
@@ -72,7 +66,7 @@ fn dropping_the_handle_writes_the_snapshot() {
 
 #[test]
 fn shutdown_reports_a_snapshot_that_cannot_be_written() {
-    let directory = directory("unwritable");
+    let directory = scratch_directory("unwritable");
     let relay = builder().set("snapshot", text(directory.join("snapshot"))).start().unwrap();
     fs::remove_dir_all(&directory).unwrap();
     let error = relay.shutdown().unwrap_err().to_string();
@@ -96,7 +90,7 @@ fn invalid_settings_are_errors_that_never_show_a_secret() {
 
 #[test]
 fn given_settings_override_the_file_also_after_a_reload() {
-    let file = directory("reload").join("relay.toml");
+    let file = scratch_directory("reload").join("relay.toml");
     fs::write(&file, "port = 1\nmetrics = false\npage = false\n").unwrap();
     let builder = builder().set("config", text(file.clone())).set("metrics", "on").set("admin", "0");
     let relay = builder.token("client").admin_token("operator").start().unwrap();
@@ -122,7 +116,7 @@ fn process_state() -> (usize, usize, Vec<String>) {
 #[test]
 #[ignore = "started by the test below it, because it counts the threads of its process"]
 fn starts_and_stops_100_times() {
-    let directory = directory("leaks");
+    let directory = scratch_directory("leaks");
     fs::write(directory.join("secret"), "0123456789abcdef0123456789abcdef").unwrap();
     let jwt = format!("[auth.jwt]\nissuer = 'i'\naudience = 'a'\nsecret-file = '{}/secret'\n", directory.display());
     fs::write(directory.join("relay.toml"), jwt).unwrap();
@@ -159,7 +153,7 @@ fn starts_and_stops_100_times() {
 
 #[test]
 fn embedded_relay_leaks_nothing_and_leaves_its_host_process_alone() {
-    let notify = directory("host").join("notify");
+    let notify = scratch_directory("host").join("notify");
     let service_manager = UnixDatagram::bind(&notify).unwrap();
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -S -n 900; LISTEN_PID=$$ exec \"$@\"", "sh"]).arg(std::env::current_exe().unwrap());

@@ -101,7 +101,7 @@ fn what_was_left_out_is_told_once_somebody_reads_and_the_last_lines_come_out() {
 fn a_process_whose_outputs_are_full_pipes_from_the_start_serves_and_ends_as_any_other() {
     let (_stdout, stdout) = full_pipe();
     let (_stderr, stderr) = full_pipe();
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = free_address();
     let mut command = Options::default().env("AEP_LOG", "debug").env("AEP_PORT", free.port()).command();
     let mut child = command.stdout(stdout).stderr(stderr).spawn().unwrap();
     wait_until("it listens", || TcpStream::connect(free).is_ok());

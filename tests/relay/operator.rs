@@ -2,7 +2,6 @@
 //! the relay.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
@@ -174,7 +173,7 @@ fn top_tells_every_second_until_it_is_interrupted() {
         let second: Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
         assert_eq!((&second["phase"], second["cores"].as_array().unwrap().len()), (&"serving".into(), 2));
     }
-    assert!(Command::new("sh").arg("-c").arg(format!("kill -INT {}", top.id())).status().unwrap().success());
+    program::signal(top.id(), "INT");
     assert_eq!(top.wait().unwrap().code(), Some(130));
 }
 
@@ -193,7 +192,7 @@ fn top_exits_quietly_when_its_reader_does() {
 #[test]
 fn a_wrong_token_no_listener_and_wrong_arguments_are_told_in_a_line() {
     let watched = Watched::start();
-    let nobody = format!("http://{}", TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
+    let nobody = format!("http://{}", free_address());
     for arguments in [&["top"][..], &["connections"], &["sessions"], &["disconnect", "--find=x"], &["drain"]] {
         let said = watched.refused("wrong", arguments);
         assert!(said.contains("unauthorized (401)") && said.contains("AEP_ADMIN_TOKEN"), "{arguments:?}: {said}");

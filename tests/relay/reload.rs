@@ -29,10 +29,7 @@ impl Reloading {
     #[track_caller]
     fn reload(&self, settings: &str) {
         fs::write(&self.file, settings).unwrap();
-        let said = || self.relay.stderr().matches("reloaded: ").count();
-        let before = said();
-        self.relay.signal("HUP");
-        wait_until("the log tells of the reload", || said() > before);
+        self.relay.reload();
     }
 }
 
@@ -186,8 +183,7 @@ fn renewed_admin_token_applies_without_a_signal_but_cannot_be_removed() {
     let token = crate::support::scratch("admin-token");
     fs::write(&token, "first").unwrap();
     let reloading = Reloading::start("admin", &format!("admin = 0\nadmin-token-file = {token:?}"));
-    wait_until("the admin address is printed", || reloading.relay.stdout().ends_with('\n'));
-    let admin = reloading.relay.stdout().trim().strip_prefix("admin on http://").unwrap().parse().unwrap();
+    let admin = reloading.relay.admin_address();
     let asks = |token: &str| {
         let mut http = Http::to(admin);
         http.send(format!("GET /state HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"));

@@ -32,8 +32,7 @@ fn resumed(relay: &Relay, session: &str, epoch: u64, seq: u64) -> Vec<String> {
 }
 
 fn publish_range(relay: &Relay, session: &str, range: std::ops::RangeInclusive<u64>) {
-    let events: Vec<String> = range.map(|seq| event(session, seq).build()).collect();
-    relay.publish(&events);
+    relay.publish(&numbered(session, range));
 }
 
 /// Starts a relay that keeps this many events per session and this many sessions.

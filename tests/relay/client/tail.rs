@@ -95,7 +95,7 @@ fn no_follow_exports_what_is_retained_and_continues_from_a_positions_file() {
         let output = client(address, None, &["pub", "--type=run.started", "--session=s"]).output().unwrap();
         assert!(printed(&output, 0).contains(r#""seq":6"#));
     }
-    let output = client(free_port(), None, &["tail", "--no-follow"]).output().unwrap();
+    let output = client(free_address(), None, &["tail", "--no-follow"]).output().unwrap();
     assert_eq!(printed(&output, 1), "", "an export does not wait for a relay");
 }
 
