@@ -32,7 +32,7 @@ WARM_UP = 2000
 SESSIONS = 10_000
 # Requests that are sent and not yet answered.
 WINDOW = 2000
-# Each filter's name, the sessions that it lists, and the step between the sessions that get an event during the restart.
+# Each filter's name, the sessions that it lists, and the step between the sessions with a missed event.
 FILTERS = (("unfiltered", 0, SESSIONS // 10), ("one session", 1, 1), ("ten sessions", 10, 10))
 
 

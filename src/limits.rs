@@ -1,8 +1,8 @@
 //! All configurable limits, with their units, their defaults and what a client sees when it reaches one.
 //!
-//! `ops/config.rs` builds one [`Limits`] value. The engine and the protocols read only that and `limits/core_settings.rs`.
-//! Fixed memory limits are constants in this module. [`Limits::memory_budget`] adds up the memory that all limits
-//! allow.
+//! `ops/config.rs` builds one [`Limits`] value. The engine and the protocols read only that and
+//! `limits/core_settings.rs`. Fixed memory limits are constants in this module. [`Limits::memory_budget`] adds up the
+//! memory that all limits allow.
 //!
 //! `ops/config.rs` and the assertions in this module keep the limits consistent with each other:
 //!

@@ -2,8 +2,8 @@
 //!
 //! A filter that names sessions watches only their owners. Any other filter watches all owners. From each of them, the
 //! subscription needs an arrival number after which all matching events come to this core, and for a cursor a check for
-//! gaps. The owner is sent a request only if its published status ([`OwnerStatus`]) cannot provide both, so streams with
-//! a known filter open and resume without waking other cores.
+//! gaps. The owner is sent a request only if its published status ([`OwnerStatus`]) cannot provide both, so streams
+//! with a known filter open and resume without waking other cores.
 //!
 //! Invariant: a subscription always sends a request to its own core. It is therefore confirmed from the reader's queue,
 //! between two batches of live events.

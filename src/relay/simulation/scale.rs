@@ -1,10 +1,10 @@
 //! Many cursor consumers on 64 cores, each watching one session, all resume at once after a restart with a snapshot.
 //!
 //! The sockets are simulated, so the memory that is checked is what the relay counts for subscriptions. The full size
-//! needs an optimised build and several GiB:
+//! needs an optimised build and several GiB. `SCALE_CONSUMERS` sets another size.
 //!
 //! ```sh
-//! CARGO_PROFILE_DEV_OPT_LEVEL=2 SCALE_CONSUMERS=1000000 cargo test --all-features --lib scale:: -- --ignored --nocapture
+//! CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --all-features --lib scale:: -- --ignored --nocapture
 //! ```
 
 use std::sync::Arc;
