@@ -190,13 +190,15 @@ def main() -> None:
     worst = 0.0
     for name, listed, step in FILTERS:
         # Alternating between the core counts spreads the machine's noise over both.
-        rounds = [[costs(args.binary, cores, listed, step, args.streams) for cores in CORES] for _ in range(args.rounds)]
+        rounds = [
+            [costs(args.binary, cores, listed, step, args.streams) for cores in CORES] for _ in range(args.rounds)
+        ]
         for index, (start, cost) in enumerate(labels):
             few, many = (statistics.median(run[index] for run in runs) for runs in zip(*rounds, strict=True))
             print(f"| {name}, {start} | {cost} | {few:,.0f} | {many:,.0f} | {many / few:.2f} |", flush=True)
             worst = max(worst, many / few)
     back = [come_back(args.binary, cores, 1200) for cores in CORES]
-    print(f"\nOf 1,200 streams with --subscription-bytes 16MiB, {back[0]:,} come back on 2 cores and {back[1]:,} on 64.")
+    print(f"\nOf 1,200 streams with --subscription-bytes 16MiB, {back[0]} come back on 2 cores and {back[1]} on 64.")
     print(f"Worst ratio: {worst:.2f} (target: at most {TARGET})")
     sys.exit(worst > TARGET or min(back) < 1200)
 

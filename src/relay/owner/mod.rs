@@ -39,7 +39,7 @@ use crate::ops::metrics::{CoreMetrics, EvictionCause};
 use crate::protocol::owners::CoreMask;
 
 use super::buffer::{Admission, NewEvent};
-use super::event::{Event, Parser, Scope};
+use super::event::{Attribute, Event, Parser, Scope};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
@@ -79,7 +79,19 @@ struct OwnerWork {
     largest: usize,
 }
 
+/// A page that examines at most this many bytes is small.
+const SMALL_PAGE_BYTES: usize = 4 << 10;
+
 impl OwnerWork {
+    /// Counts a page or a cursor check. If its filter lists sessions and it examines little, it costs about as much as
+    /// one event for each of them. Otherwise it may walk over all sessions.
+    fn count_lookup(&mut self, listed_sessions: Option<usize>, scanned: usize) {
+        match listed_sessions.filter(|_| scanned <= SMALL_PAGE_BYTES) {
+            Some(sessions) => self.events += 1 + sessions,
+            None => self.pages += 1,
+        }
+    }
+
     fn is_within(&self, budgets: &Budgets, bytes_max: usize) -> bool {
         self.events < budgets.events
             && self.bytes < bytes_max
@@ -236,8 +248,11 @@ impl Owner {
                 }
                 OwnerInput::Register { sub, interest, cursor } => {
                     if let Some(cursor) = cursor {
-                        // The check may walk over all sessions, so it counts as a page.
-                        spent.pages += usize::from(cursor.point.is_some());
+                        if cursor.point.is_some() {
+                            // A token's grants can make the check walk over all sessions.
+                            let listed = listed_sessions(&cursor.filter).filter(|_| cursor.filter.grants().is_none());
+                            spent.count_lookup(listed, 0);
+                        }
                         self.check_cursor(sent, from, sub, &cursor);
                     }
                     self.register(sent, from, sub, interest.as_deref());
@@ -356,8 +371,10 @@ impl Owner {
         request: PageRequest,
         spent: &mut OwnerWork,
     ) {
+        let is_history = matches!(request.cursor.phase, ReplayPhase::History(_));
+        let listed = listed_sessions(&request.filter).filter(|_| !is_history);
         let Some(page) = self.next_page(parser, from, request) else { return };
-        spent.pages += 1;
+        spent.count_lookup(listed, page.scanned);
         spent.scanned += page.scanned;
         spent.largest = page.scanned.max(spent.largest);
         send_page(&self.shared, sent, from, page);
@@ -562,6 +579,10 @@ impl Owner {
         self.commands.check_empty();
         assert!(self.interest.is_empty(), "interests remain after all clients left");
     }
+}
+
+fn listed_sessions(filter: &Filter) -> Option<usize> {
+    filter.texts(Attribute::Session).map(<[_]>::len)
 }
 
 /// Sends a page to the consumer's core, and counts the positions in it that must be checked later.

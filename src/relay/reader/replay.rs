@@ -56,8 +56,8 @@ pub struct Replays {
 impl Replays {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        // An owner has the next iteration's requests at hand while its last pages are being delivered.
-        let (turns, newest_live) = (PageTurns::new(2 * shared.budgets.pages), vec![0; shared.owners.cores()].into());
+        let (turns, newest_live) =
+            (PageTurns::new(shared.budgets.pages_in_flight()), vec![0; shared.owners.cores()].into());
         Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, turns, newest_live }
     }
 

@@ -16,7 +16,7 @@ pub struct Budgets {
     pub batch_events: usize,
     /// Events after which an owner begins no further input.
     pub events: usize,
-    /// Page requests that an owner serves. A core may have twice as many in flight.
+    /// Page requests that an owner serves. Small pages of listed sessions count as events instead.
     pub pages: usize,
     /// Bytes of events examined for one page, whether or not they match.
     pub page_scan_bytes: usize,
@@ -28,6 +28,14 @@ pub struct Budgets {
     pub claims_ended: usize,
     /// Consumers that are closed during shutdown. A WebSocket's `closing` frame may list many positions.
     pub goodbyes: usize,
+}
+
+impl Budgets {
+    /// Returns how many pages a core may have in flight. The default of 128 keeps up with the connections that a core
+    /// accepts during a round trip. The square makes it so small in the simulation that its few replays must wait.
+    pub(crate) fn pages_in_flight(&self) -> usize {
+        (self.pages.saturating_mul(self.pages) / 2).max(1)
+    }
 }
 
 impl Default for Budgets {
