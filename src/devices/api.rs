@@ -73,7 +73,10 @@ pub(crate) const ROUTES: &[Path<ApiRoute>] = &[
 impl ApiRoute {
     /// Returns whether requests have a body.
     pub(super) const fn has_body(self) -> bool {
-        matches!(self, Self::Save | Self::Change | Self::PushToken)
+        match self {
+            Self::Save | Self::Change | Self::PushToken => true,
+            Self::Socket | Self::List | Self::Forget | Self::Logout => false,
+        }
     }
 
     fn permits(self, bearer: &Bearer) -> bool {

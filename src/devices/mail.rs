@@ -8,6 +8,9 @@
 //! Connection ids include a generation, so a late message cannot affect a newer connection. Frame text is moved or
 //! shared between cores, never copied.
 
+pub(super) mod notice;
+mod released;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -108,7 +111,7 @@ impl SocketCommand {
     }
 }
 
-/// An inter-core message of the device relay.
+/// An inter-core message of the device relay. This enum is released, so new messages go in `DeviceNotice`.
 #[derive(Debug)]
 pub enum DeviceMail {
     /// Core → owner: a device wants to register.
@@ -154,7 +157,7 @@ impl Mail for DeviceMail {
         // The other messages are limited by the number of connections.
         match self {
             Self::Frame { text, .. } => text.len(),
-            Self::Tell(_, command) => command.weight(),
+            Self::Tell(_, command) => self.notice().map_or_else(|| command.weight(), notice::DeviceNotice::weight),
             Self::TellAll(_, _, text) => text.len(),
             _ => 0,
         }

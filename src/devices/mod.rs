@@ -65,6 +65,7 @@ use error::DeviceClose;
 use frame::Sender;
 use frame::large::LargeFrame;
 use handshake::ClientHeaders;
+use mail::notice::DeviceNotice;
 use mail::{AccountRequest, Address, DeviceMail, OutgoingMail};
 use owner::AccountOwner;
 use questions::{PendingQuestion, Questions};
@@ -192,7 +193,12 @@ impl Devices {
     }
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
-    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
+    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mut mail: DeviceMail) {
+        if mail.notice().is_some_and(|notice| notice.lane().is_ingest())
+            && let Some(notice) = mail.take_notice()
+        {
+            return self.on_notice(out, from, notice);
+        }
         let address = |conn| Address { core: from, conn };
         match mail {
             DeviceMail::Register(registration) => {
@@ -233,23 +239,28 @@ impl Devices {
         }
     }
 
+    fn on_notice(&mut self, _out: &mut dyn Outbox, _from: CoreId, notice: DeviceNotice) {
+        match notice {}
+    }
+
     /// Delivers queued output within the work budget. Stops and returns true if that produced outgoing messages.
     fn deliver_output(&mut self, out: &mut dyn Outbox) -> bool {
-        while let Some((_, mail, slice)) = self.inflow.take() {
+        while let Some((from, mut mail, slice)) = self.inflow.take() {
             slice.spend(1);
-            match mail {
-                DeviceMail::Tell(conn, command) => {
+            match (mail.take_notice(), mail) {
+                (Some(notice), _) => self.on_notice(out, from, notice),
+                (None, DeviceMail::Tell(conn, command)) => {
                     let bytes = command.weight();
                     self.sockets.tell(out, conn, command);
                     self.inflow.record_processed(bytes);
                 }
-                DeviceMail::TellAll(user, except, text) => {
+                (None, DeviceMail::TellAll(user, except, text)) => {
                     let except = except.filter(|except| except.core == self.core).map(|except| except.conn);
                     let told = self.sockets.tell_all(out, user, except, &text);
                     slice.spend(told);
                     self.inflow.record_processed(text.len());
                 }
-                DeviceMail::Respond(conn, response) => self.respond(out, conn, *response),
+                (None, DeviceMail::Respond(conn, response)) => self.respond(out, conn, *response),
                 _ => debug_assert!(false, "this message should have been passed to the account's owner"),
             }
             if !self.outgoing.is_empty() {
@@ -349,6 +360,9 @@ impl Devices {
 
 /// Sends a message to another core through the ingest or the fan-out lane, depending on its kind.
 fn post(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
+    if let Some(lane) = mail.notice().map(DeviceNotice::lane) {
+        return lane.send(out, to, mail);
+    }
     match mail {
         DeviceMail::Frame { .. } => out.mail_ingest(to, mail),
         DeviceMail::Register(_) | DeviceMail::Leave { .. } | DeviceMail::Request(_) => {
