@@ -126,7 +126,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "io-uring",
         heading: "Listening",
-        help: "Use io_uring to write to many consumers with one system call: auto, on or off. With auto, the relay uses io_uring if it is available and no seccomp filter is active",
+        help: "Use io_uring to write to many connections with one system call: auto, on or off. With auto, the relay uses io_uring if it is available and no seccomp filter is active",
         default: Some("default auto"),
         reloadable: false,
         kind: SettingKind::Custom("MODE"),
