@@ -120,3 +120,17 @@ fn a_websocket_with_many_replays_waits_instead_of_being_refused_and_stalls_no_ot
     received.sort();
     assert!(received == replayed(&[], &[large, small].concat()).events);
 }
+
+#[test]
+fn repeating_a_large_filter_does_not_let_resumes_exceed_the_budget() {
+    let relay = relay(&[("AEP_CORES", "1"), SMALL_BUDGET[0], ("AEP_SUBSCRIPTION_BYTES", "1MiB")]);
+    let (mut ws, filter) = (Ws::hello(&relay, "consumer", "greedy"), sessions_filter(0, 200));
+    // A position in a session that never has an event is kept for as long as its subscription.
+    let is_refused = (0..400).any(|number| {
+        let from = json!([{"session": format!("{number}{}", "x".repeat(7000)), "seq": 1}]);
+        ws.text(format!(r#"{{"type":"subscribe","id":{number},"filter":{filter},"from":{from}}}"#));
+        ws.json()["type"] == "error"
+    });
+    let bytes = counted(&relay);
+    assert!(is_refused && (1 << 19..3 << 19).contains(&bytes), "{bytes} bytes, refused: {is_refused}");
+}

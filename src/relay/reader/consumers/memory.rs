@@ -15,6 +15,8 @@ use crate::relay::reader::subscription::SubscriptionWeight;
 const EXEMPT_BYTES: usize = 12 << 10;
 /// Each subscription of a connection adds its weight, divided by this, to the connection's exempt bytes.
 const EXEMPT_SHARE: usize = 4;
+/// The most that one subscription adds. Its weight includes its class, which is charged only once if it is shared.
+const EXEMPT_SHARE_BYTES_MAX: usize = 1 << 10;
 /// An exempt resume may exceed the budget by the budget divided by this. Consumers come back on other cores, where they
 /// may share fewer classes than before.
 const RESUME_HEADROOM_SHARE: usize = 16;
@@ -34,7 +36,7 @@ impl Consumers {
         let mut sums = ExemptUse { allowed: EXEMPT_BYTES, replays: 0, kept: 0 };
         for subscription in self.subscriptions.of(conn).iter().filter_map(|sub| self.subscriptions.get(*sub)) {
             let SubscriptionWeight { whole, resume, .. } = subscription.weight();
-            sums.allowed += whole / EXEMPT_SHARE;
+            sums.allowed += (whole / EXEMPT_SHARE).min(EXEMPT_SHARE_BYTES_MAX);
             if resume.is_exempt {
                 (sums.replays, sums.kept) = (sums.replays + resume.temporary_bytes(), sums.kept + resume.kept);
             }
