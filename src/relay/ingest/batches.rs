@@ -12,7 +12,7 @@ use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, Receipt};
 use crate::relay::shared::Shared;
 
-const BATCH_BYTES: usize = 256 << 10;
+pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// The events of one POST, of merged POSTs, or the unsent events of all WebSockets, by owner.
 #[derive(Debug, Default)]

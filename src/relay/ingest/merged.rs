@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::Event;
-use crate::relay::ingest::batches::Batches;
+use crate::relay::ingest::batches::{BATCH_BYTES, Batches};
 use crate::relay::mail::Receipt;
 use crate::relay::shared::Shared;
 
@@ -62,7 +62,8 @@ impl MergedPosts {
         has_capacity: &dyn Fn(CoreId) -> bool,
     ) -> bool {
         let bytes = self.iteration_bytes + event.raw().len();
-        if bytes > shared.limits.stage_bytes() / STAGE_SHARE {
+        // Beyond `BATCH_BYTES`, an owner's events would need a second batch.
+        if bytes > (shared.limits.stage_bytes() / STAGE_SHARE).min(BATCH_BYTES) {
             return false;
         }
         let owner = Batches::owner_of(shared, &event);
