@@ -248,7 +248,10 @@ impl Devices {
         while let Some((from, mut mail, slice)) = self.inflow.take() {
             slice.spend(1);
             match (mail.take_notice(), mail) {
-                (Some(notice), _) => self.on_notice(out, from, notice),
+                (Some(notice), _) => {
+                    self.inflow.record_processed(notice.weight());
+                    self.on_notice(out, from, notice);
+                }
                 (None, DeviceMail::Tell(conn, command)) => {
                     let bytes = command.weight();
                     self.sockets.tell(out, conn, command);

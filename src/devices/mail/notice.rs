@@ -16,7 +16,7 @@ impl DeviceNotice {
     }
 
     /// Returns the bytes that count against queue limits.
-    pub(super) const fn weight(&self) -> usize {
+    pub(in crate::devices) const fn weight(&self) -> usize {
         match *self {}
     }
 }
