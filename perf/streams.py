@@ -179,9 +179,11 @@ def come_back(binary: Path, cores: int, streams: int) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=Path)
-    parser.add_argument("--streams", type=int, default=10_000, help="measured streams per relay")
+    parser.add_argument("--streams", type=int, default=SESSIONS - WARM_UP, help="measured streams per relay")
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
+    if WARM_UP + args.streams > SESSIONS:
+        parser.error(f"--streams must be at most {SESSIONS - WARM_UP}, so that no two streams have the same filter")
     _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
 
