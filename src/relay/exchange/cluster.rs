@@ -197,11 +197,15 @@ impl Relay {
     }
 
     fn register(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
+        // A WebSocket client may take the confirmation to mean that its earlier events are buffered, and that its other
+        // subscriptions have received all earlier events.
+        let is_barrier = self.parties.get(conn).is_some_and(|party| party.published)
+            || self.reader.subscriptions().consumer(conn).is_some_and(|consumer| !consumer.subs().is_empty());
         let required = match self.cluster {
+            _ if is_barrier => RequiredOwners::All,
             // Another relay may resume the cursor, and reports a gap if any entry precedes what it has read.
             Some(_) if spec.uses_cursors() => RequiredOwners::All,
             Some(_) => RequiredOwners::Watched,
-            None if self.parties.get(conn).is_some_and(|party| party.published) => RequiredOwners::Watched,
             None => RequiredOwners::None,
         };
         self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);

@@ -27,7 +27,7 @@ pub(crate) enum RequiredOwners {
     None,
     /// The watched owners, because events that precede the subscription may still be on their way to them.
     Watched,
-    /// All owners, so that each raises its entry of the cursor.
+    /// All owners, so that each raises its entry of the cursor and the confirmation follows all earlier events.
     All,
 }
 
