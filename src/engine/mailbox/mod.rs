@@ -92,6 +92,8 @@ pub(in crate::engine) struct Mailbox<M> {
     inboxes: Arc<[Inbox]>,
     ingest: MailLane<M>,
     fanout: MailLane<M>,
+    /// The cores that have an unsent batch in either lane, so that sending does not visit the others.
+    destinations: Vec<CoreId>,
     /// The group and weight of the last received message, until it is subtracted from its lane's depth.
     taken: Option<(Group, Undone)>,
     /// The bytes that the service has reported as unprocessed, by group.
@@ -165,6 +167,7 @@ pub(in crate::engine) fn mailboxes<M: Mail>(
         inboxes: inboxes.clone(),
         ingest,
         fanout,
+        destinations: Vec::new(),
         taken: None,
         undone: [Undone::default(); GROUPS],
         bounds,
@@ -194,6 +197,7 @@ impl<M: Mail> Mailbox<M> {
         if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
             let bytes = mail.weight();
             inbox.ingest_bytes[mail.group().index()].fetch_add(bytes, Ordering::Relaxed);
+            self.note_destination(to);
             self.ingest.fill(to, WeightedMail { mail, bytes });
         }
     }
@@ -203,7 +207,15 @@ impl<M: Mail> Mailbox<M> {
         if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
             let bytes = mail.weight();
             inbox.fanout_bytes[mail.group().index()].fetch_add(bytes, Ordering::Relaxed);
+            self.note_destination(to);
             self.fanout.fill(to, WeightedMail { mail, bytes });
+        }
+    }
+
+    /// Lists `to` for the next dispatch. Call this before adding a message for it.
+    fn note_destination(&mut self, to: CoreId) {
+        if !self.ingest.has_batch_for(to) && !self.fanout.has_batch_for(to) {
+            self.destinations.push(to);
         }
     }
 
@@ -256,11 +268,11 @@ impl<M: Mail> Mailbox<M> {
     /// Sends all non-empty batches and wakes their receivers.
     pub(in crate::engine) fn dispatch(&mut self) {
         self.subtract_taken();
-        for (to, inbox) in self.inboxes.iter().enumerate() {
+        for to in self.destinations.drain(..) {
             let ingest = self.ingest.dispatch(self.core, to);
             let fanout = self.fanout.dispatch(self.core, to);
-            if (ingest || fanout) && to != usize::from(self.core.0) {
-                inbox.wake();
+            if (ingest || fanout) && to != self.core {
+                self.inboxes[usize::from(to.0)].wake();
             }
         }
     }
@@ -334,11 +346,14 @@ impl<M> MailLane<M> {
         }
     }
 
+    fn has_batch_for(&self, to: CoreId) -> bool {
+        self.outgoing.get(usize::from(to.0)).is_some_and(|outgoing| !outgoing.filling.is_empty())
+    }
+
     /// Sends the batch for core `to`. Returns false if it is empty or the core has exited.
-    fn dispatch(&mut self, from: CoreId, to: usize) -> bool {
-        let Some(outgoing) = self.outgoing.get_mut(to).filter(|outgoing| !outgoing.filling.is_empty()) else {
-            return false;
-        };
+    fn dispatch(&mut self, from: CoreId, to: CoreId) -> bool {
+        let outgoing = self.outgoing.get_mut(usize::from(to.0));
+        let Some(outgoing) = outgoing.filter(|outgoing| !outgoing.filling.is_empty()) else { return false };
         outgoing.channel.send(MailBatch::Mail(from, std::mem::take(&mut outgoing.filling))).is_ok()
     }
 
