@@ -21,7 +21,9 @@ use crate::relay::ingest::session_cap::{CapStep, DeferredReply, OwedEvictions};
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::PageRequester;
 use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::relay::reader::consumers::SubscriptionSpec;
 use crate::relay::reader::fanout::FanoutProgress;
+use crate::relay::reader::registration::RequiredOwners;
 
 /// Maximum evictions and responses per event loop iteration for the session limit.
 const EVICTION_STEPS_PER_TURN: usize = 512;
@@ -211,11 +213,28 @@ impl Relay {
         }
     }
 
-    /// Resumes reading from a WebSocket if it was waiting for the reply that has just been queued.
+    /// Resumes reading from a WebSocket if it was waiting for the reply that has just been queued, unless it must
+    /// now wait for its replays.
     fn resume_after_reply(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        if self.parties.take_awaiting(conn) {
+        if self.parties.take_awaiting(conn) && !self.reader.pause_for_replays(conn) {
             out.resume(conn);
         }
+    }
+
+    /// Registers a subscription with the owners that must confirm it.
+    fn register(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
+        // On a WebSocket, `subscribed` follows the buffering of the client's own events, and the earlier events of its
+        // other subscriptions. Those events can be at any owner.
+        let follows_events = self.parties.get(conn).is_some_and(|party| party.published)
+            || !self.reader.subscriptions().of(conn).is_empty();
+        let required = match self.cluster {
+            _ if follows_events => RequiredOwners::All,
+            // Another relay may resume the cursor, and reports a gap if any entry precedes what it has read.
+            Some(_) if spec.uses_cursors() => RequiredOwners::All,
+            Some(_) => RequiredOwners::Watched,
+            None => RequiredOwners::None,
+        };
+        self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);
     }
 
     /// Confirms the subscriptions that their owners have registered, and starts delivery.
@@ -223,7 +242,6 @@ impl Relay {
         while let Some(sub) = self.reader.take_registered() {
             let Some(subscription) = self.reader.subscriptions().get(sub) else { continue };
             let conn = subscription.conn();
-            let is_socket = subscription.id().is_some();
             match subscription.id() {
                 Some(id) => {
                     let subscribed = message::subscribed(id);
@@ -239,9 +257,7 @@ impl Relay {
                 }
             }
             self.reader.begin(out, &mut self.sent, sub);
-            if is_socket && self.parties.take_awaiting(conn) && !self.reader.pause_for_replays(conn) {
-                out.resume(conn);
-            }
+            self.resume_after_reply(out, conn);
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Schedules socket writes: responses first, then consumers in FIFO order, within a budget. `output.rs` makes the
 //! calls.
 //!
+//! - That order decides who gets the budget. With io_uring, small writes are submitted together, so a consumer's large
+//!   write can reach its socket before a small response of the same flush.
 //! - A visit writes everything that is queued for a consumer, within the budget, so a busy core batches by itself.
 //! - The budget counts calls and bytes, to avoid reading the clock. When it runs out, the other connections stay on
 //!   their lists, and the next iteration starts without sleeping.

@@ -32,7 +32,6 @@ use crate::relay::mail::{OwnedBatch, OwnerInput, RelayMail};
 use crate::relay::owner;
 use crate::relay::party::parties::Parties;
 use crate::relay::reader::consumers::SubscriptionSpec;
-use crate::relay::reader::registration::RequiredOwners;
 use crate::relay::reader::subscription;
 use crate::relay::shared::Shared;
 use crate::relay::{Relay, stream};
@@ -194,21 +193,6 @@ impl Relay {
         } else {
             self.register(out, conn, spec);
         }
-    }
-
-    fn register(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
-        // A WebSocket client may take the confirmation to mean that its earlier events are buffered, and that its other
-        // subscriptions have received all earlier events.
-        let is_barrier = self.parties.get(conn).is_some_and(|party| party.published)
-            || self.reader.subscriptions().consumer(conn).is_some_and(|consumer| !consumer.subs().is_empty());
-        let required = match self.cluster {
-            _ if is_barrier => RequiredOwners::All,
-            // Another relay may resume the cursor, and reports a gap if any entry precedes what it has read.
-            Some(_) if spec.uses_cursors() => RequiredOwners::All,
-            Some(_) => RequiredOwners::Watched,
-            None => RequiredOwners::None,
-        };
-        self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);
     }
 
     /// Queues a `/history` request. In a cluster, it first waits for every event that any relay has accepted.

@@ -54,7 +54,7 @@ pub struct Reader {
     replays: Replays,
     frames: Frames,
     heartbeat: CursorHeartbeat,
-    /// Subscriptions that all owners have registered, and that are not yet confirmed to their clients.
+    /// Subscriptions that their owners have registered, and that are not yet confirmed to their clients.
     registered: VecDeque<SubRef>,
 }
 
@@ -80,7 +80,7 @@ impl Reader {
         self.replays.reload(shared);
     }
 
-    /// Returns the next subscription that all owners have registered. The caller must confirm it to the client, then
+    /// Returns the next subscription that its owners have registered. The caller must confirm it to the client, then
     /// call [`Reader::begin`].
     pub fn take_registered(&mut self) -> Option<SubRef> {
         self.registered.pop_front()
