@@ -1,7 +1,7 @@
 """Measures what a cursor stream costs on 2 and on 64 cores: counted memory, resident memory and CPU time.
 
-For each filter, thousands of SSE streams open at once. They then miss some events while the relay restarts with a
-snapshot, and all resume at once. The first streams only warm the cores up, so the figures are those of a further
+For each filter, thousands of SSE streams open in bursts. They then miss some events while the relay restarts with a
+snapshot, and resume in the same way. The first streams only warm the cores up, so the figures are those of a further
 stream. The script exits with status 1 if a cost on 64 cores exceeds twice that on 2, or if a stream cannot come back.
 Linux only.
 
@@ -30,8 +30,8 @@ TIMEOUT = 60
 CORES = (2, 64)
 WARM_UP = 2000
 SESSIONS = 10_000
-# Requests that are sent and not yet answered.
-WINDOW = 2000
+# The default number of streams that connect and then send their requests together.
+BURST = 2000
 # Each filter's name, the sessions that it lists, and the step between the sessions with a missed event.
 FILTERS = (("unfiltered", 0, SESSIONS // 10), ("one session", 1, 1), ("ten sessions", 10, 10))
 
@@ -88,24 +88,27 @@ class Relay:
         nanoseconds = sum(int(path.read_text().split()[0]) for path in process.glob("task/*/schedstat"))
         return sum(map(int, counted)), resident, nanoseconds / 1000
 
-    def open(self, listed: int, cursors: list[str]) -> None:
-        """Opens a stream for each cursor, and reads each until it is live or refused."""
-        with selectors.DefaultSelector() as pending:
-            for cursor in cursors:
-                names = [session(len(self.streams) + offset) for offset in range(listed)]
-                query = f"cursor={cursor}&filter={quote(json.dumps({'session': names} if names else {}))}"
-                stream = Stream(socket.create_connection(("127.0.0.1", self.port), TIMEOUT))
-                stream.socket.sendall(f"GET /stream?{query} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
-                pending.register(stream.socket, selectors.EVENT_READ, stream)
-                self.streams.append(stream)
-                read_until(pending, WINDOW)
-            read_until(pending, 0)
+    def open(self, listed: int, cursors: list[str], burst: int) -> None:
+        """Opens a stream for each cursor, `burst` at a time, and reads each until it is live or refused."""
+        for first in range(0, len(cursors), burst):
+            with selectors.DefaultSelector() as pending:
+                requests: list[tuple[Stream, bytes]] = []
+                for cursor in cursors[first : first + burst]:
+                    names = [session(len(self.streams) + offset) for offset in range(listed)]
+                    query = f"cursor={cursor}&filter={quote(json.dumps({'session': names} if names else {}))}"
+                    stream = Stream(socket.create_connection(("127.0.0.1", self.port), TIMEOUT))
+                    requests.append((stream, f"GET /stream?{query} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()))
+                    pending.register(stream.socket, selectors.EVENT_READ, stream)
+                    self.streams.append(stream)
+                for stream, request in requests:
+                    stream.socket.sendall(request)
+                read_until_live(pending)
 
-    def measure(self, listed: int, cursors: list[str]) -> list[float]:
+    def measure(self, listed: int, cursors: list[str], burst: int) -> list[float]:
         """Opens the streams. Returns the usage of each one after the warm-up."""
-        self.open(listed, cursors[:WARM_UP])
+        self.open(listed, cursors[:WARM_UP], burst)
         before = self.usage()
-        self.open(listed, cursors[WARM_UP:])
+        self.open(listed, cursors[WARM_UP:], burst)
         after = self.usage()
         if not all(stream.is_live() and b"event: gap" not in stream.received for stream in self.streams):
             sys.exit("a stream was refused or got a gap notice")
@@ -122,9 +125,9 @@ class Relay:
         return cursors
 
 
-def read_until(pending: selectors.BaseSelector, left: int) -> None:
-    """Reads from the pending streams until at most `left` of them are neither live nor closed."""
-    while len(pending.get_map()) > left:
+def read_until_live(pending: selectors.BaseSelector) -> None:
+    """Reads from the pending streams until each is live or closed."""
+    while pending.get_map():
         for key, _ in pending.select(TIMEOUT) or sys.exit("the streams make no progress"):
             chunk = key.data.socket.recv(1 << 16)
             key.data.received += chunk
@@ -148,17 +151,17 @@ def running(binary: Path, cores: int, directory: str, *options: str) -> Iterator
                 stream.socket.close()
 
 
-def costs(binary: Path, cores: int, listed: int, step: int, streams: int) -> list[float]:
+def costs(binary: Path, cores: int, listed: int, step: int, streams: int, burst: int) -> list[float]:
     """Returns the three costs of a new stream, and then those of a resumed one."""
     # Earlier versions count so much on 64 cores that the default limit would refuse streams.
     limit = "--subscription-bytes=2GiB"
     with tempfile.TemporaryDirectory() as directory:
         with running(binary, cores, directory, limit) as relay:
             relay.publish(0, 1)
-            new = relay.measure(listed, ["now"] * (WARM_UP + streams))
+            new = relay.measure(listed, ["now"] * (WARM_UP + streams), burst)
             cursors = relay.restart_cursors(step)
         with running(binary, cores, directory, limit) as relay:
-            resumed = relay.measure(listed, cursors)
+            resumed = relay.measure(listed, cursors, burst)
             if any(stream.received.count(b"data:") != (1 if listed else 10) for stream in relay.streams):
                 sys.exit("a stream did not get exactly the events that it missed")
     return new + resumed
@@ -169,10 +172,10 @@ def come_back(binary: Path, cores: int, streams: int) -> int:
     limit = "--subscription-bytes=16MiB"
     with tempfile.TemporaryDirectory() as directory:
         with running(binary, cores, directory, limit) as relay:
-            relay.open(0, ["now"] * streams)
+            relay.open(0, ["now"] * streams, BURST)
             cursors = relay.restart_cursors(SESSIONS // 10)
         with running(binary, cores, directory, limit) as relay:
-            relay.open(0, cursors)
+            relay.open(0, cursors, BURST)
             return sum(stream.is_live() for stream in relay.streams)
 
 
@@ -180,6 +183,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=Path)
     parser.add_argument("--streams", type=int, default=SESSIONS - WARM_UP, help="measured streams per relay")
+    parser.add_argument("--burst", type=int, default=BURST, help="streams that send their requests together")
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     if WARM_UP + args.streams > SESSIONS:
@@ -193,7 +197,8 @@ def main() -> None:
     for name, listed, step in FILTERS:
         # Alternating between the core counts spreads the machine's noise over both.
         rounds = [
-            [costs(args.binary, cores, listed, step, args.streams) for cores in CORES] for _ in range(args.rounds)
+            [costs(args.binary, cores, listed, step, args.streams, args.burst) for cores in CORES]
+            for _ in range(args.rounds)
         ]
         for index, (start, cost) in enumerate(labels):
             few, many = (statistics.median(run[index] for run in runs) for runs in zip(*rounds, strict=True))
