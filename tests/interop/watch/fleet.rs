@@ -1,11 +1,10 @@
 //! The watch page with many sessions, long histories and recorded agents.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::wait_for_count;
+use super::{shared_data, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -203,9 +202,7 @@ fn a_new_question_raises_a_notification_once_they_are_turned_on() {
 #[test]
 fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
     let Some(program) = Chromium::find() else { return };
-    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data");
-    let shared = std::env::var_os("AEP_TEST_SHARED").map_or_else(default, PathBuf::from);
-    let Ok(trace) = fs::read_to_string(shared.join("traces/metadata.jsonl")) else {
+    let Ok(trace) = fs::read_to_string(shared_data().join("traces/metadata.jsonl")) else {
         return skip("traces/metadata.jsonl", "set AEP_TEST_SHARED; see docs/contributing.md");
     };
     let relay = Relay::plain();

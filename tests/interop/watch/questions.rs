@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
@@ -11,7 +12,7 @@ const ACCEPTS_ALL: &str = r#"{"control":{"ack_window_ms":60000,
     "accepts":["control.pause","control.resume","control.cancel","control.attention.respond"]}}"#;
 /// The centre of every button of every question.
 const BUTTONS: &str =
-    "[...document.querySelectorAll('.question button')].map((button) => button.getBoundingClientRect())
+    "[...document.querySelectorAll('.choices button')].map((button) => button.getBoundingClientRect())
     .map(({ x, y, width, height }) => [x + width / 2, y + height / 2])";
 
 /// The agent of the session `s1`.
@@ -67,11 +68,11 @@ fn open() -> Option<(Relay, Page)> {
 
 #[track_caller]
 fn wait_for_enabled(page: &mut Page, count: usize) {
-    page.wait("enabled buttons", &format!("document.querySelectorAll('.question button:enabled').length === {count}"));
+    wait_for_count(page, ".choices button:enabled", count);
 }
 
 #[test]
-fn prompts_are_shown_whole_and_answering_moves_no_button() {
+fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
     let Some((relay, mut page)) = open() else { return };
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
     relay.publish(&[event("newer", 1).text("time", "2026-04-01T12:00:00Z").build()]);
@@ -80,25 +81,36 @@ fn prompts_are_shown_whole_and_answering_moves_no_button() {
         let (first, second) = (format!("first-{width}"), format!("second-{width}"));
         let long = "x".repeat(400);
         agent.emit("attention.requested", ("id", &first), permission("echo hi\nrm -rf build"));
-        let hidden = format!("<b>a\u{202e}b\u{200b}\r\t\u{a0}\u{e0041}  {long}!");
+        let hidden = format!("<b>a\u{202e}b\u{200b}\r\t\u{a0}\u{e0041}  {long}!\n\n\n\nend");
         agent.emit("attention.requested", ("id", &second), permission(&hidden));
         wait_for_enabled(&mut page, 4);
         assert_eq!(
-            page.evaluate("[...document.querySelectorAll('.question pre')].map((prompt) => prompt.innerText)"),
-            json!(["echo hi↵\nrm -rf build", format!("<b>a⟨U+202E⟩b⟨U+200B⟩⟨U+000D⟩⇥⟨U+00A0⟩⟨U+E0041⟩  {long}!")])
+            page.evaluate("[...document.querySelectorAll('.question pre')].map((prompt) => prompt.textContent)"),
+            json!([
+                "echo hi\nrm -rf build",
+                format!("<b>a⟨U+202E⟩b⟨U+200B⟩⟨U+000D⟩\t⟨U+00A0⟩⟨U+E0041⟩  {long}!\n\n\n↵\nend")
+            ])
         );
         page.wait_for("#sessions li:first-child", "2 questions waiting");
 
         // The user clicks the same spot before and after each step of the agent's reaction.
+        wait_for_count(&mut page, ".moving", 0);
         let buttons = page.evaluate(BUTTONS);
         page.click_at(&buttons[0]);
-        assert_eq!(page.evaluate("document.querySelectorAll('.question button:disabled').length"), 2);
+        assert_eq!(page.evaluate("document.querySelectorAll('.choices button:disabled').length"), 2);
         page.click_at(&buttons[0]);
         let command = agent.receive();
         assert_eq!((&command["subject"], &command["data"]), (&json!(first), &json!({"answer": {"option": "allow"}})));
         agent.accept(&command);
         page.wait_for(".question .status", "Allow: accepted by coder");
         assert_eq!(page.evaluate(BUTTONS), buttons);
+        // What a click on each button would hit at the moment when the answered card collapses.
+        page.evaluate(&format!(
+            "new MutationObserver((_, observer) => {{
+               window.hit = {BUTTONS}.map(([x, y]) => document.elementFromPoint(x, y).localName);
+               observer.disconnect();
+             }}).observe(document.querySelector('#answered'), {{ childList: true }})"
+        ));
         agent.emit("attention.answered", ("subject", &first), command["data"].clone());
         agent.emit("attention.resolved", ("subject", &first), json!({"resolution": "answered"}));
         // Neither a redelivered request nor the end of an unrelated run changes which questions are open.
@@ -108,15 +120,14 @@ fn prompts_are_shown_whole_and_answering_moves_no_button() {
         page.wait_for(".question .status", "Answered: Allow.");
         page.wait_for("#sessions li:first-child", "1 question waiting");
         assert_eq!(page.evaluate("document.title"), "(1) aep-relay");
-        assert_eq!(page.evaluate(BUTTONS), buttons);
-        page.click_at(&buttons[0]);
+        assert_eq!(page.evaluate("hit"), json!(["div", "div"]));
 
         agent.emit("attention.timeout", ("subject", &second), json!({}));
         page.wait_for(".question .status", "timed out");
         page.wait_for("#sessions li:first-child", "newer");
         assert_eq!(page.evaluate("document.title"), "aep-relay");
         page.press("#tidy", "Hide answered");
-        assert_eq!(page.evaluate(BUTTONS), json!([]));
+        wait_for_count(&mut page, ".question", 0);
     }
     schemas::assert_valid(&agent.received);
     assert_eq!(page.complaints(), Vec::<String>::new());
@@ -264,7 +275,7 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     page.press("#sessions button", "1 question waiting");
     for part in [
         "May I write?",
-        "expires 2099-06-1",
+        "d left",
         "/srv/app",
         "networktrue",
         "and never ask again",
@@ -273,11 +284,12 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
         "per region",
         "high⟨U+202E⟩",
         "deploy.sh",
-        "set -e↵\nrm -rf /srv",
+        "set -e\nrm -rf /srv",
         "only metadata",
     ] {
         page.wait_for(".question", part);
     }
+    page.wait_for(".question .left[title*='expires 2099-06-1']", "left");
     // The accessibility check is slow on hundreds of rows.
     page.fill("#search", "write?");
     page.wait_for("#loaded", "1 of 500");
@@ -296,7 +308,7 @@ fn a_question_expires_at_its_deadline_or_when_its_agent_restarts() {
 
     // No event says that the deadline has passed.
     page.evaluate("{ const now = Date.now; Date.now = () => now() + 3_600_000 } 0");
-    page.wait_for(".question:first-child .status", "This question has expired.");
+    page.wait_for("#answered .status", "This question has expired.");
     page.wait_for("#spans .expired .label", "with a deadline");
     wait_for_enabled(&mut page, 2);
 

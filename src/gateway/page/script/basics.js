@@ -4,7 +4,7 @@
 // Events update the page's state as they arrive, and `draw` shows that state at most once per frame. Every collection
 // has a limit. Content from events is only ever inserted as text.
 /* global RelayClient, draw */
-/* exported arrange, base, comparePositions, newClient, redraw, relayNow, isFilterable, STALE_MS */
+/* exported arrange, base, comparePositions, newClient, redraw, relayNow, isFilterable, isNarrowed, STALE_MS */
 
 const base = location.href.replace(/[?#].*/, "");
 /** Milliseconds without an event after which a session counts as idle, even if its run never ended. */
@@ -19,6 +19,8 @@ const state = {
   clockOffset: 0,
   /** @type {Record<string, unknown> | undefined} */
   filter: undefined,
+  /** The time at which the lists end, in RFC 3339. Without it they are live. @type {string | undefined} */
+  until: undefined,
   /** The selected session. @type {SessionView | undefined} */
   view: undefined,
   /** Whether a frame has been requested. */
@@ -32,6 +34,9 @@ const state = {
 const newClient = () => new RelayClient({ url: base, token: () => state.token, agent: "watch-page" });
 
 const relayNow = () => Date.now() + state.clockOffset;
+
+/** Returns whether the lists show only some of the events. */
+const isNarrowed = () => !!(state.filter || state.until);
 
 /** Returns whether a filter can name this session. The relay allows `*` only in types. @param {string} session */
 const isFilterable = (session) => !session.includes("*");
@@ -58,10 +63,13 @@ function redraw() {
 /** Makes `nodes` the children of `parent`. Nodes that stay keep their focus. @param {Element} parent @param {Element[]} nodes */
 function arrange(parent, nodes) {
   const wanted = new Set(nodes);
+  const focused = document.activeElement;
   for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
   let next = parent.firstElementChild;
   for (const node of nodes) {
     if (node === next) next = node.nextElementSibling;
     else parent.insertBefore(node, next);
   }
+  // Moving a node takes its focus away.
+  if (focused instanceof HTMLElement && focused !== document.activeElement) focused.focus({ preventScroll: true });
 }

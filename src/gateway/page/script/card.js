@@ -1,14 +1,18 @@
 // @ts-check
 // The card that shows one question and sends its answer.
 //
-// A card is built once and keeps its size in every state. Otherwise, answering one question could move the Allow button
-// of another under the pointer.
-/* global asText, cell, clock, deadlineOf, el, isObject, itemsOf, localTime, member, renderField, revealed, setText */
+// The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
+// line.
+/* global asText, cell, deadlineOf, el, isObject, itemsOf, localTime, member, oneLine, redraw, relayNow, renderField,
+   renderText, revealed, selectSession, setText, span, state */
 /* exported QuestionCard */
 
 const RESPOND = "control.attention.respond";
 /** Maximum characters of a question's data. A larger question is never shown in part. */
 const QUESTION_CHARS = 1_000_000;
+
+/** The time left is highlighted below this number of milliseconds. */
+const URGENT_MS = 15_000;
 
 /** @typedef {[name: string, value: unknown]} Detail */
 
@@ -30,61 +34,99 @@ function unshownIn(name, list) {
 /** Returns the members of a question's data that neither its heading, its prompt nor its controls show. @param {AepEvent} request */
 function detailsOf(request) {
   const { data } = request;
-  const shown = ["prompt", "options", "fields", "respond_via"];
+  const shown = ["prompt", "options", "fields", "respond_via", "needs_hold"];
   if (asText(data.kind) !== undefined) shown.push("kind");
-  if (deadlineOf(request)) shown.push("expires_at");
+  if (deadlineOf(request) || data.expires_at === undefined) shown.push("expires_at");
   return [...membersExcept(data, shown), ...unshownIn("options", data.options), ...unshownIn("fields", data.fields)];
 }
 
 /** Renders named values in full. An object becomes a list of its members, so that their text needs no escapes. @param {Detail[]} details @returns {HTMLElement} */
 function renderDetails(details) {
-  const render = (/** @type {unknown} */ value) =>
+  const render = (/** @type {unknown} */ value, /** @type {string} */ name) =>
     isObject(value) && Object.keys(value).length
       ? renderDetails(Object.entries(value))
-      : el("pre", {}, revealed(asText(value) ?? JSON.stringify(value)));
-  return el("dl", {}, ...details.flatMap(([name, value]) => [el("dt", {}, revealed(name)), el("dd", {}, render(value))]));
+      : renderText(asText(value) ?? JSON.stringify(value), name);
+  return el("dl", {}, ...details.flatMap(([name, value]) => [el("dt", {}, revealed(name)), el("dd", {}, render(value, name))]));
 }
+
+/** Returns whether a hook's prompt already shows all of a tool's arguments. @param {string} prompt @param {unknown} args */
+const showsArguments = (prompt, args) =>
+  prompt.startsWith("Permission requested: ") &&
+  isObject(args) &&
+  Object.entries(args).every(([name, value]) => value === null || prompt.includes(typeof value === "string" ? value : `${name}: ${JSON.stringify(value)}`));
 
 class QuestionCard {
   /** @type {Attempt | undefined} */
   attempt;
   /** Why this question can never be answered from the page, or "". */
   obstacle = "";
-  /** @type {Item[]} */
-  options = [];
+  /** Whether the card has its request and its controls. */
+  isFilled = false;
+  /** @type {Session | undefined} */
+  session;
+  /** @type {HTMLElement} */
+  sessionLink = el("a");
+  /** @type {HTMLElement} */
+  about = cell("about dim");
+  /** @type {HTMLElement} */
+  time = cell("left");
+  /** @type {HTMLElement} */
+  request = el("div", { className: "request" });
   /** @type {HTMLFieldSetElement} */
   controls = el("fieldset");
   /** @type {HTMLElement} */
-  status = el("div", { className: "status", role: "status", tabIndex: 0 });
+  status = el("div", { className: "status", role: "status", tabIndex: -1 });
+  /** @type {HTMLElement} */
+  dismiss = el("button", { type: "button", className: "dismiss", title: "Stop showing this question in this browser" }, "Dismiss");
+  /** @type {HTMLElement} */
+  footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss);
 
-  /** @param {Question} question @param {AepEvent} request @param {AepEvent | undefined} cause @param {Channel} channel */
-  constructor(question, request, cause, channel) {
-    const { id, agent, subject, data, oddData, ms, time, attributes } = request;
-    this.id = id;
+  /** @param {Question} question @param {Channel} channel */
+  constructor(question, channel) {
     this.question = question;
     this.channel = channel;
-    const deadline = deadlineOf(request);
-    const facts = [asText(data.kind), subject, deadline && `expires ${localTime(deadline).slice(0, -4)}`];
-    const about = el("span", { className: "dim" }, revealed(facts.filter(Boolean).join(" · ").slice(0, QUESTION_CHARS)));
-    const heading = el("h3", {}, cell("", `${agent} asks`), about, clock(ms, time));
+    this.sessionLink.setAttribute("href", `#${new URLSearchParams({ session: question.session })}`);
+    this.sessionLink.onclick = (event) => {
+      event.preventDefault();
+      if (state.view?.name !== question.session) selectSession(question.session);
+      document.getElementById("line")?.scrollIntoView({ block: "nearest" });
+    };
+    this.dismiss.onclick = () => {
+      this.session?.questions.dismiss(question);
+      redraw();
+    };
+    const heading = el("h3", {}, this.sessionLink, this.about, this.time);
     /** @type {HTMLFormElement} */
-    this.element = el("form", { className: "question" }, heading, this.controls, this.status);
+    this.element = el("form", { className: "question", tabIndex: -1 }, heading, this.request, this.footer);
+  }
 
-    const details = detailsOf(request);
+  /** Adds the request and the controls. @param {AepEvent | undefined} cause */
+  fill(cause) {
+    const { event: request, isInTerminal, deadline, closed } = this.question;
+    if (!request || closed) return;
+    this.isFilled = true;
+    const { agent, subject, data, oddData, attributes, ms } = request;
+    const facts = [`${agent} asks`, asText(data.kind), subject];
+    this.about.append(revealed(facts.filter(Boolean).join(" · ").slice(0, QUESTION_CHARS)));
+    this.time.title = `Asked ${localTime(ms).slice(0, -4)}${deadline ? `, expires ${localTime(deadline).slice(0, -4)}` : ""}`;
+    this.element.classList.toggle("terminal", isInTerminal);
+    if (isInTerminal) this.obstacle = "Waiting in the terminal. Answer in the agent's own interface.";
+
     const args = cause?.type === "tool.requested" ? (cause.data.args ?? cause.data.args_redacted) : undefined;
-    if (args !== undefined) details.push([`${asText(member(cause?.data, "tool.name")) ?? "tool"} arguments`, args]);
     if (JSON.stringify([subject, data, oddData, args]).length > QUESTION_CHARS) {
       this.obstacle = "This question is too large to show in full. Answer it in the agent or with aep-relay send.";
       return;
     }
     const prompt = data.prompt ?? oddData ?? "";
     const text = asText(prompt) ?? JSON.stringify(prompt);
-    this.controls.before(text ? el("pre", {}, revealed(text)) : el("p", { className: "dim" }, "The agent sent no prompt."));
-    if (details.length) this.controls.before(renderDetails(details));
+    const details = detailsOf(request);
+    if (args !== undefined && !showsArguments(text, args))
+      details.push([`${asText(member(cause?.data, "tool.name")) ?? "tool"} arguments`, args]);
+    this.request.append(text ? renderText(text, subject) : el("p", { className: "dim" }, "The agent sent no prompt."));
+    if (details.length) this.request.append(renderDetails(details));
+    if (isInTerminal) return;
     if (attributes.capture === "metadata" || attributes.capture === "none")
-      this.controls.before(el("p", { className: "caution" }, "This question carries only metadata, so it may not show all that you approve."));
-    if (Array.isArray(data.respond_via) && !data.respond_via.includes("control"))
-      this.obstacle = "The agent does not accept answers to this question through the relay. Answer in the agent's own interface.";
+      this.request.append(el("p", { className: "caution" }, "This question carries only metadata, so it may not show all that you approve."));
     this.renderControls(data);
   }
 
@@ -93,18 +135,20 @@ class QuestionCard {
     const buttons = el("div", { className: "choices" });
     const fields = itemsOf(data.fields).map(renderField);
     const isForm = fields.length > 0;
-    this.options = itemsOf(data.options);
+    const options = itemsOf(data.options);
     /** Text beside the options, such as the reason for a denial. @type {HTMLInputElement} */
     const reply = el("input", { className: "reply", name: "reply", autocomplete: "off", enterKeyHint: "send" });
     reply.ariaLabel = reply.placeholder = "Or type a reply and press Enter";
-    for (const { id, label } of this.options) {
+    for (const { id, label } of options) {
       const onclick = () => this.send(label, { option: id, text: reply.value || undefined }, !!reply.value);
       buttons.append(el("button", { type: "button", onclick }, revealed(label)));
     }
-    if (!isForm && (data.kind === "input" || !this.options.length))
-      fields.push(renderField({ id: "text", label: "Your answer", required: !this.options.length }));
+    if (!isForm && (data.kind === "input" || !options.length))
+      fields.push(renderField({ id: "text", label: "Your answer", required: !options.length }));
     if (fields.length) buttons.prepend(el("button", { className: "main" }, "Send answer"));
-    else if (!this.obstacle) buttons.append(reply);
+    else buttons.append(reply);
+    // Buttons stay in view while a long request scrolls. Fields could fill the screen.
+    this.footer.classList.toggle("pinned", !fields.length);
     for (const { element } of fields) this.controls.append(element);
     this.controls.append(buttons);
     this.element.onsubmit = (event) => {
@@ -121,21 +165,43 @@ class QuestionCard {
   send(name, answer, hasText = false) {
     // Typed text is not redacted. Marking it `full` lets capture ceilings hide it from other subscribers.
     const capture = hasText ? "full" : "metadata";
-    const attributes = { type: RESPOND, subject: this.id, cause: this.id, capture, data: { answer } };
+    const { id } = this.question;
+    const attributes = { type: RESPOND, subject: id, cause: id, capture, data: { answer } };
     this.attempt = this.channel.send(name, attributes, this.attempt);
-    this.update();
+    this.updateStatus();
+  }
+
+  /** Refreshes the heading, and collapses the card if its question has closed. @param {Session | undefined} session */
+  update(session) {
+    const { closed, deadline, ms, gist, isDenied } = this.question;
+    this.session = session ?? this.session;
+    const title = this.session?.title ?? this.question.session;
+    setText(this.sessionLink, title);
+    this.element.ariaLabel = oneLine(`${title}: ${gist}`);
+    const left = deadline - relayNow();
+    setText(this.time, deadline ? `${span(Math.max(0, left), true)} left` : `for ${span(Math.max(0, relayNow() - ms), true)}`);
+    this.time.classList.toggle("urgent", left < URGENT_MS);
+    if (!closed) return;
+    this.element.className = isDenied ? "question closed denied" : "question closed";
+    setText(this.about, gist);
+    for (const part of [this.time, this.request, this.controls, this.dismiss]) part.remove();
+    this.updateStatus();
   }
 
   /** Refreshes the status line, and enables the controls if an answer can be sent. */
-  update() {
-    const { closed, answer } = this.question;
+  updateStatus() {
+    const { closed } = this.question;
     const isSent = this.attempt?.state === "sent" || this.attempt?.state === "accepted";
     const obstacle = closed || isSent ? "" : this.obstacle || this.channel.obstacle(RESPOND);
-    // Report the option that the agent applied: another user may have answered first.
-    const applied = this.options.find(({ id }) => id === member(answer?.data, "answer.option"));
     const own = closed && !["rejected", "undelivered"].includes(this.attempt?.state ?? "") ? "" : this.attempt?.status;
-    this.controls.disabled = isSent || !!closed || !!obstacle;
-    this.element.classList.toggle("closed", !!closed);
-    setText(this.status, [applied ? `Answered: ${applied.label}.` : closed, own, obstacle].filter(Boolean).join(" "));
+    const isDisabled = isSent || !!closed || !!obstacle;
+    // A control that is disabled loses the focus.
+    if (isDisabled && this.controls.contains(document.activeElement)) this.status.focus({ preventScroll: true });
+    this.controls.disabled = isDisabled;
+    // An agent that was killed never closes its question.
+    this.dismiss.hidden = !this.obstacle && !(obstacle && this.channel.isDeserted);
+    const isCovered = !isDisabled && this.request.getBoundingClientRect().bottom > this.footer.getBoundingClientRect().top + 1;
+    this.footer.classList.toggle("covering", isCovered);
+    setText(this.status, [closed, own, obstacle, isCovered && "The request continues. Scroll to read all of it."].filter(Boolean).join(" "));
   }
 }

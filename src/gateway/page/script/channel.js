@@ -1,7 +1,7 @@
 // @ts-check
-// Sends commands to the agent of the selected session, and knows from the roster whether it can receive them.
-/* global asCount, parseEvent, says, state */
-/* exported Channel */
+// Sends commands to the agent of a session, and knows from the roster whether it can receive them.
+/* global asCount, parseEvent, redraw, says, state */
+/* exported Channel, Roster */
 
 /** Milliseconds between two roster requests. */
 const ROSTER_INTERVAL = 3000;
@@ -16,57 +16,80 @@ const ACK_WINDOW = 10_000;
  * @property {string} status
  */
 
-class Channel {
-  /** The connections that claim the session, once the roster has arrived. @type {Claim[] | undefined} */
-  claims;
-  isWanted = false;
-  /** Whether the roster may omit the agent. */
-  isUncertain = false;
+/** The connections that can receive commands. All channels share one roster. */
+class Roster {
+  /** @type {Map<string, Claim[]>} */
+  bySession = new Map();
+  /** Whether the relay left entries out, or did not answer. @type {"complete" | "truncated" | "failed"} */
+  extent = "complete";
+  /** When the current entries were requested. */
+  askedAt = -Infinity;
+  /** When the next request is due. */
+  dueAt = 0;
   isPolling = false;
-  polledAt = -Infinity;
 
-  /** @param {RelayClient} client @param {string} session @param {() => void} onChange */
-  constructor(client, session, onChange) {
+  /** @param {RelayClient} client */
+  constructor(client) {
     this.client = client;
-    this.session = session;
-    this.onChange = onChange;
-  }
-
-  /** Looks for the agent now, and regularly from now on. */
-  want() {
-    this.isWanted = true;
-    this.polledAt = -Infinity;
-    this.poll();
-  }
-
-  /** Refreshes the roster if that is due. */
-  async poll() {
-    if (!this.isWanted || this.isPolling || !this.isConnected || performance.now() - this.polledAt < ROSTER_INTERVAL) return;
-    this.polledAt = performance.now();
-    this.isPolling = true;
-    const { entries, truncated } = await this.client.roster().catch(() => ({ entries: [], truncated: true }));
-    this.claims = entries.filter((claim) => claim.session === this.session);
-    this.isUncertain = truncated;
-    this.isPolling = false;
-    this.onChange();
   }
 
   get isConnected() {
     return ["replaying", "live"].includes(this.client.status.state);
   }
 
+  /** Refreshes the entries if that is due. */
+  async poll() {
+    const now = performance.now();
+    if (this.isPolling || !state.hasCommands || !this.isConnected || now < this.dueAt) return;
+    this.dueAt = now + ROSTER_INTERVAL;
+    this.isPolling = true;
+    const reply = await this.client.roster().catch(() => undefined);
+    this.bySession = new Map();
+    for (const claim of reply?.entries ?? []) this.bySession.set(claim.session, [...(this.bySession.get(claim.session) ?? []), claim]);
+    this.extent = !reply ? "failed" : reply.truncated ? "truncated" : "complete";
+    this.askedAt = now;
+    this.isPolling = false;
+    redraw();
+  }
+}
+
+class Channel {
+  /** An older roster may lack an agent that has connected only to ask its question. */
+  openedAt = performance.now();
+
+  /** @param {Roster} roster @param {string} session */
+  constructor(roster, session) {
+    this.roster = roster;
+    this.session = session;
+    roster.dueAt = 0;
+  }
+
+  /** The connections that claim the session, or `undefined` until they are known. */
+  get claims() {
+    return this.roster.bySession.get(this.session) ?? (this.roster.askedAt >= this.openedAt ? [] : undefined);
+  }
+
+  /** Whether the session is known to have no agent that could receive a command. */
+  get isDeserted() {
+    return !state.hasCommands || (this.claims?.length === 0 && this.roster.extent === "complete");
+  }
+
+  /** Returns whether to show a button for a command of this type. @param {string} type */
+  offers(type) {
+    return this.roster.extent !== "failed" && !this.obstacle(type);
+  }
+
   /** Returns why a command of this type cannot be sent now, or "" if it can. @param {string} type */
   obstacle(type) {
-    if (!state.hasCommands) return "Commands and answers are disabled because the relay has no token. Restart it with AEP_TOKEN.";
-    if (!this.isConnected) return "The page is not connected to the relay.";
-    if (!this.claims) return "Looking for the agent…";
-    if (this.claims.length > 1) return "Several agents serve this session. Disconnect all but one to send commands and answers.";
-    const [claim] = this.claims;
-    // Leave the decision to the relay.
-    if (!claim && this.isUncertain) return "";
-    if (!claim) return "No agent is connected for this session. Commands and answers reach agents only over WebSocket.";
-    const accepts = claim.control?.accepts;
-    return Array.isArray(accepts) && !accepts.includes(type) ? `${claim.agent} does not accept ${type}.` : "";
+    const { claims } = this;
+    if (!state.hasCommands) return "Answers are disabled because the relay has no token. Restart it with AEP_TOKEN.";
+    if (!this.roster.isConnected) return "The page is not connected to the relay.";
+    if (!claims) return "Looking for the agent…";
+    if (claims.length > 1) return "Several agents serve this session. Disconnect all but one to send commands and answers.";
+    if (this.isDeserted) return "No agent is connected to receive the answer. Answers reach agents only over WebSocket.";
+    // If the roster may omit the agent, the decision is left to the relay.
+    const accepts = claims[0]?.control?.accepts;
+    return Array.isArray(accepts) && !accepts.includes(type) ? `${claims[0].agent} does not accept ${type}.` : "";
   }
 
   /**
@@ -81,7 +104,7 @@ class Channel {
     /** @type {Attempt} */
     const attempt = { content, state: "sent", status: `${name}: sent, waiting for the agent…` };
     const timeoutMs = Math.min(asCount(this.claims?.[0]?.control?.ack_window_ms) || ACK_WINDOW, 60_000);
-    this.client.command({ ...attributes, session: this.session, id }, { timeoutMs }).then((outcome) => {
+    this.roster.client.command({ ...attributes, session: this.session, id }, { timeoutMs }).then((outcome) => {
       const ack = outcome.event && parseEvent("", outcome.event);
       const status = {
         accepted: `✓ ${name}: accepted by ${ack?.agent}.`,
@@ -90,7 +113,7 @@ class Channel {
         unconfirmed: `${name}: not confirmed, but the agent may have received it. You can send it again.`,
       }[outcome.state];
       Object.assign(attempt, { id: outcome.id, state: outcome.state, status });
-      this.onChange();
+      redraw();
     });
     return attempt;
   }

@@ -1,7 +1,7 @@
 // @ts-check
 // Starts the watch page, connects its buttons and fields, and draws it.
-/* global $, EventList, Follower, ROWS_MAX, Search, SessionView, base, compile, count, el, messageOf, quoted, randomId,
-   redraw, savedToken, setText, showLink, signIn, signOut, state */
+/* global $, EventList, Follower, Inbox, ROWS_MAX, Roster, Search, SessionView, base, compile, count, el, isNarrowed,
+   localTime, messageOf, quoted, randomId, redraw, rememberToken, savedToken, setText, showLink, signIn, signOut, state */
 
 /** Milliseconds before an unreachable relay is asked again to check the token. */
 const SIGN_IN_RETRY = 2000;
@@ -9,6 +9,8 @@ const SIGN_IN_RETRY = 2000;
 const PRESS_MS = 2000;
 
 const follower = new Follower();
+const roster = new Roster(follower.client);
+const inbox = new Inbox(follower, roster);
 const eventList = new EventList();
 /** The smoothed number of events per second, with the time and the count of its last update. */
 const pulse = { rate: 0, at: performance.now(), arrivals: 0 };
@@ -16,6 +18,8 @@ const pulse = { rate: 0, at: performance.now(), arrivals: 0 };
 let signIns = 0;
 
 const field = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ ($(id));
+/** Formats a time for the field "Until". @param {string} time */
+const fieldTime = (time) => localTime(Date.parse(time)).slice(0, -4).replace(" ", "T");
 const bearer = () => (state.token ? ' -H "Authorization: Bearer $AEP_TOKEN"' : "");
 
 function draw() {
@@ -23,15 +27,19 @@ function draw() {
   const { view } = state;
   const { sessions, recent } = follower;
   follower.announce();
-  sessions.draw();
+  if (view) follower.loader?.want(view.name, true);
+  for (const { name } of sessions.draw()) follower.loader?.want(name);
   const session = view && sessions.byName.get(view.name);
-  if (session && follower.isCurrent) view.controls.addCards(session.questions);
+  inbox.draw();
+  if ((view && session?.activity !== "ended") || [...inbox.open.keys()].some(({ isInTerminal }) => !isInTerminal)) roster.poll();
   view?.draw(session, eventList);
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name));
-  $("first").hidden = !follower.isCurrent || !!state.filter || !!view || !!recent.entries.length || !!sessions.byName.size;
+  $("first").hidden = !follower.isCurrent || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
   const hint = sessions.byName.size ? "Select a session to load its earlier events." : "";
   setText($("extent"), isCapped ? "Search to find older events." : (view?.extent ?? hint));
+  setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");
+  $("now").hidden = !state.until;
   $("older").hidden = isCapped || !(eventList.hasMore || view?.canLoad);
   $("all").hidden = !view?.canLoad;
   setText($("pulse"), `${pulse.rate < 10 ? pulse.rate.toFixed(1) : count(Math.round(pulse.rate))} events/s`);
@@ -48,27 +56,38 @@ function tick() {
   redraw();
 }
 
+/** Selects a session, and shows one of its questions first. @param {string} session @param {string} id */
+function openQuestion(session, id) {
+  if (state.view?.name !== session) selectSession(session);
+  inbox.linked = { session, id };
+  saveAddress();
+  draw();
+}
+
 /** Selects a session. Without a name, or with that of the selected session, shows all sessions. @param {string} [name] */
 function selectSession(name) {
   const previous = state.view;
   previous?.close();
+  inbox.linked = undefined;
   const isShown = name !== undefined && name !== previous?.name;
-  state.view = isShown ? new SessionView(follower.client, name, () => eventList.refresh()) : undefined;
+  state.view = isShown ? new SessionView(roster, name, () => eventList.refresh()) : undefined;
   if (follower.isListed) state.view?.reload(follower.isSplit);
   $("watch").classList.toggle("selected", isShown);
   $("line").hidden = !isShown;
   $("clear").hidden = isShown;
-  for (const id of ["spans", "questions", "commands", "log"]) $(id).replaceChildren();
+  for (const id of ["spans", "commands", "log"]) $(id).replaceChildren();
   eventList.reset();
   saveAddress();
   draw();
 }
 
-/** Keeps the filter and the session in the address, so that a reload shows the same. No request carries that part. */
+/** Keeps what the page shows in the address, so that a reload shows the same. No request carries that part. */
 function saveAddress() {
   const parameters = new URLSearchParams();
   if (field("query").value.trim()) parameters.set("filter", field("query").value.trim());
+  if (state.until) parameters.set("until", state.until);
   if (state.view) parameters.set("session", state.view.name);
+  if (inbox.linked) parameters.set("question", inbox.linked.id);
   history.replaceState(null, "", `#${parameters}`);
 }
 
@@ -80,6 +99,14 @@ function applyFilter() {
   } catch (error) {
     setText($("wrong"), error instanceof SyntaxError ? `The filter is not valid JSON: ${error.message}` : messageOf(error));
     return;
+  }
+  const { view, until } = state;
+  // The field has whole seconds, and no time zone. Unless it was changed, the time from a link stays exact.
+  const ms = Date.parse(field("until").value);
+  if (!until || ms !== Date.parse(fieldTime(until))) state.until = Number.isNaN(ms) ? undefined : new Date(ms + 999).toISOString();
+  if (view && state.until !== until) {
+    selectSession();
+    selectSession(view.name);
   }
   saveAddress();
   follower.clear();
@@ -113,6 +140,7 @@ async function enter(candidate) {
     return void setTimeout(() => mine === signIns && enter(candidate), SIGN_IN_RETRY);
   }
   state.token = accepted ?? "";
+  if (field("remember").checked) rememberToken(state.token);
   $("login").hidden = accepted !== null;
   $("watch").hidden = $("notify").hidden = accepted === null;
   $("logout").hidden = !state.token;
@@ -122,6 +150,10 @@ async function enter(candidate) {
     $("token").focus();
     return;
   }
+  const url = base === "http://127.0.0.1:8787/" ? "" : ` --url ${quoted(base.replace(/\/$/, ""))}`;
+  $("install").textContent = `aep-relay hook install codex --capture redacted${url}`;
+  $("tokenless").hidden = state.hasCommands;
+  $("tokened").hidden = !state.hasCommands;
   $("hello").textContent = `curl ${quoted(`${base}events`)}${bearer()} \\
   -H 'Content-Type: application/json' \\
   -d '{"aep":"0.1","id":"${randomId().slice(0, 8)}","type":"run.started","time":"${new Date().toISOString()}",
@@ -149,6 +181,7 @@ const ACTIONS = {
     eventList.reset();
   },
   copy: () => copy($("hello").textContent ?? "", $("copy"), "Copy"),
+  "copy-install": () => copy($("install").textContent ?? "", $("copy-install"), "Copy"),
   curl() {
     const filter = state.view ? { ...state.filter, session: state.view.name } : state.filter;
     const parameter = filter ? ` --data-urlencode ${quoted(`filter=${JSON.stringify(filter)}`)}` : "";
@@ -162,14 +195,22 @@ const ACTIONS = {
   logout: signOut,
   more: () => follower.sessions.showMore(),
   notify: async () => setText($("wrong"), await follower.notifier.toggle()),
+  now() {
+    field("until").value = "";
+    field("until").focus();
+    applyFilter();
+  },
   older() {
     if (!eventList.hasMore) state.view?.load();
     eventList.showMore();
   },
   pause: () => eventList.togglePause(),
   shut: () => selectSession(),
-  steer: () => state.view?.controls.showCommands(),
-  tidy: () => state.view?.controls.hideClosed(),
+  tidy() {
+    inbox.hideClosed();
+    // The button is about to disappear.
+    ([...inbox.open.values()][0]?.element ?? $("find")).focus();
+  },
 };
 for (const [id, action] of Object.entries(ACTIONS)) {
   $(id).onclick = () => {
@@ -202,12 +243,20 @@ window.onpointerup = window.onpointercancel = () => {
   state.pressedUntil = 0;
   redraw();
 };
+// A card says whether its buttons cover the rest of its request.
+window.addEventListener("scroll", () => inbox.open.size && redraw(), true);
 // Pasting a link that differs only after the # does not load the page by itself.
 window.onhashchange = () => location.reload();
 setInterval(tick, 1000);
 
 const linked = new URLSearchParams(location.hash.slice(1));
 field("query").value = linked.get("filter") ?? "";
+const linkedMs = Date.parse(linked.get("until") ?? "");
+if (!Number.isNaN(linkedMs)) {
+  state.until = new Date(linkedMs).toISOString();
+  field("until").value = fieldTime(state.until);
+}
 // Selecting rewrites the address, which removes a token from the address bar.
 selectSession(linked.get("session") ?? undefined);
+if (state.view && linked.has("question")) openQuestion(state.view.name, linked.get("question") ?? "");
 enter(linked.get("token") ?? savedToken());

@@ -3,12 +3,16 @@
 //
 // The page lists the sessions from `/history`. It then replays the few types of event that name sessions and open or
 // close questions, so that it finds every open question however much history there is. Finally, it subscribes to all
-// events from the cursor of the list.
-/* global $, CLOSED_BY, EventStore, Notifier, RelayError, SessionList, count, enter, eventsOf, messageOf, newClient,
-   parseEvent, redraw, setText, signIn, span, state */
+// events from the cursor of the list. If the relay keeps its history on disk, `SessionLoader` reads the same
+// types for each session that the page needs.
+/* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SESSIONS, SessionList, SessionLoader, count, enter,
+   eventsOf, isNarrowed, messageOf, newClient, parseEvent, redraw, setText, signIn, span, state */
 /* exported Follower */
 
-const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", ...CLOSED_BY.keys()] };
+const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
+const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
+/** Milliseconds between two searches for the end of a wait in the terminal, while the page receives no tool events. */
+const RECHECK_MS = 3000;
 /** Maximum events in the list of all sessions. */
 const RECENT_EVENTS = 5000;
 /** At first, that list holds the latest events of the most recently active sessions. */
@@ -22,6 +26,8 @@ const DISCONNECTS = new Map([
   ["timeout", "the relay stopped responding"],
   ["cannot-connect", `cannot open a WebSocket. A proxy must forward upgrades, and AEP_ORIGINS, if set, must list ${location.origin}`],
 ]);
+
+/** @typedef {{session: string, first: AepEvent, latest: AepEvent}} ListedSession */
 
 /** Shows the state of the connection. @param {string} kind @param {string} text */
 function showLink(kind, text) {
@@ -37,6 +43,8 @@ class Follower {
   sessions = new SessionList();
   recent = new EventStore(RECENT_EVENTS, false);
   notifier = new Notifier();
+  /** Set if the sessions are read one by one. @type {SessionLoader | undefined} */
+  loader;
   /** Ends everything that belongs to the current filter and token. */
   watching = new AbortController();
   /** Whether the page has lost events because it could not keep up. */
@@ -52,13 +60,19 @@ class Follower {
 
   /** Whether questions have a connection of their own, because a filter or an overload could otherwise hide one. */
   get isSplit() {
-    return !!state.filter || this.isOverloaded;
+    return isNarrowed() || this.isOverloaded;
+  }
+
+  /** Returns whether the questions of a session are up to date. @param {string} session */
+  knows(session) {
+    return this.isCurrent && !this.loader?.unread.has(session);
   }
 
   stop() {
     this.watching.abort();
     this.watching = new AbortController();
     this.isListed = this.isCurrent = false;
+    this.loader = undefined;
     this.client.close();
     this.listClient.close();
   }
@@ -71,17 +85,24 @@ class Follower {
   async start() {
     this.stop();
     const { signal } = this.watching;
-    const { filter } = state;
+    const { filter, until } = state;
     if (!this.awaySince) showLink("connecting", "connecting");
-    for (const session of this.sessions.byName.values()) session.isMatch = false;
+    for (const session of this.sessions.byName.values()) session.matchMs = undefined;
     try {
-      const { cursor, names } = await this.listSessions(signal);
+      const all = await this.listSessions({ signal });
+      const { cursor, entries } = isNarrowed() ? await this.listSessions({ filter, until, signal }) : all;
       if (signal.aborted) return;
+      // The most recently active come last, so that the page forgets them last.
+      for (const { first, latest } of all.entries.toReversed()) for (const event of [first, latest]) this.sessions.apply(event);
+      for (const { first, latest } of entries.toReversed()) for (const event of [first, latest]) this.applyMatch(event);
       this.isListed = true;
-      this.followQuestions(cursor);
-      if (this.isSplit) this.followEvents(this.listClient, cursor, filter);
+      if (all.isOnDisk) this.loadSeparately([...all.entries, ...entries], signal);
+      if (this.loader && !this.isSplit) this.followEvents(this.client, all.cursor);
+      else this.followQuestions(this.loader ? all.cursor : "start", cursor);
+      if (this.isSplit && !until) this.followEvents(this.listClient, cursor, filter);
       state.view?.reload(this.isSplit);
-      if (!this.recent.keys.size) await this.backfill(names.slice(0, BACKFILL.sessions), signal);
+      const newest = until ? entries.toSorted((a, b) => b.latest.ms - a.latest.ms) : entries;
+      if (!this.recent.keys.size) await this.backfill(newest.slice(0, BACKFILL.sessions).map(({ session }) => session), signal);
     } catch (error) {
       if (signal.aborted) return;
       const { status, code } = error instanceof RelayError ? error : { status: 0, code: "" };
@@ -96,29 +117,46 @@ class Follower {
     redraw();
   }
 
-  /** Returns the names of the sessions, and the cursor from which their later events follow. @param {AbortSignal} signal */
-  async listSessions(signal) {
-    const names = [];
+  /**
+   * Returns the sessions, the most recently active first, and the cursor from which their later events follow.
+   * @param {import("../client.js").PageQuery} query
+   */
+  async listSessions(query) {
+    /** @type {ListedSession[]} */
+    const entries = [];
     let cursor = "";
+    let isOnDisk = false;
     /** @type {string | null | undefined} */
     let before;
-    while (before !== null) {
+    while (before !== null && entries.length < SESSIONS) {
       // Payloads are left out, since a session's latest event can be megabytes long.
-      const page = await this.client.sessions({ filter: state.filter, capture: "none", limit: 1000, before, signal });
-      for (const { session, first, latest } of page.sessions) {
-        names.push(session);
-        for (const event of [first, latest]) this.applyMatch(parseEvent("", event));
-      }
+      const page = await this.client.sessions({ ...query, capture: "none", limit: 1000, before });
+      for (const { session, first, latest } of page.sessions)
+        entries.push({ session, first: parseEvent("", first), latest: parseEvent("", latest) });
       cursor ||= page.cursor;
+      isOnDisk ||= page.recent_cursor !== undefined;
       before = page.next;
-      redraw();
     }
-    return { cursor, names };
+    return { cursor, entries, isOnDisk };
+  }
+
+  /** Starts to read the sessions one by one, beginning with those that seem to wait. @param {ListedSession[]} entries @param {AbortSignal} signal */
+  loadSeparately(entries, signal) {
+    const loader = new SessionLoader(this.client, LIFECYCLE, signal, (stored, live) => {
+      const session = stored.map((event) => this.applyQuietly(event)).at(-1);
+      if (session && !live.length) this.notifier.skip(session.questions.open);
+      for (const event of live) this.applyQuietly(event);
+      this.announce();
+    });
+    this.loader = loader;
+    for (const { session } of entries) loader.unread.set(session, []);
+    if (state.view) loader.want(state.view.name);
+    for (const { session, latest } of entries) if (/^(attention|control)\./.test(latest.type)) loader.want(session);
   }
 
   /** @param {string[]} names @param {AbortSignal} signal */
   async backfill(names, signal) {
-    const query = { filter: state.filter, limit: BACKFILL.events, signal };
+    const query = { filter: state.filter, until: state.until, limit: BACKFILL.events, signal };
     // These events are only a preview. Selecting a session loads it again, and reports any error.
     const pages = await Promise.all(names.map((name) => this.client.history(name, query).then(eventsOf, () => [])));
     // Interleave the sessions by time, but keep each session's order even if its clock jumps back.
@@ -129,13 +167,13 @@ class Follower {
     if (!signal.aborted) this.recent.prepend(timed.sort((a, b) => a.ms - b.ms).map(({ event }) => event));
   }
 
-  /** @param {string} cursor Where the subscription to all events starts once the replay has ended. */
-  followQuestions(cursor) {
+  /** @param {string} start @param {string} cursor Where the subscription to all events starts once the replay has ended. */
+  followQuestions(start, cursor) {
     this.client.connect({
-      cursor: "start",
+      cursor: start,
       filter: LIFECYCLE,
       onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
-      onGap: ({ reason }) => reason === "dropped" && this.start(),
+      onGap: ({ reason }) => (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) && this.start(),
       onStatus: (status) => {
         if (status.state === "live" && !this.isSplit) this.followEvents(this.client, cursor);
         else this.onStatus(status);
@@ -166,19 +204,53 @@ class Follower {
   /** @param {AepEvent} event */
   applyMatch(event) {
     const session = this.sessions.apply(event);
-    if (session) session.isMatch = true;
+    if (session) session.matchMs = Math.max(session.matchMs ?? -Infinity, event.ms);
   }
 
   /** @param {AepEvent} event */
   applyLifecycle(event) {
-    if (!LIFECYCLE.type.includes(event.type)) return;
+    if (!LIFECYCLE.type.includes(event.type) || this.loader?.defer(event)) return;
     // This must not wait for a frame or a timer, because background tabs delay both.
     if (this.sessions.apply(event)?.questions.apply(event)) this.announce();
     redraw();
   }
 
+  /** Applies an event to its session and its questions without announcing them. Returns the session. @param {AepEvent} event */
+  applyQuietly(event) {
+    const session = this.sessions.apply(event);
+    session?.questions.apply(event);
+    return session;
+  }
+
   announce() {
-    if (this.isCurrent) this.notifier.update(this.sessions.waiting());
+    if (!this.isCurrent) return;
+    const waiting = this.sessions.waiting();
+    for (const question of waiting.flatMap(({ questions }) => questions.open)) {
+      if (question.isInferred) this.recheck(question);
+      else this.hold(question);
+    }
+    this.notifier.update(waiting);
+  }
+
+  /** Searches for a tool event that ends a wait in the terminal, since `LIFECYCLE` has none. @param {Question} question */
+  async recheck(question) {
+    const { session, checkedAt } = question;
+    if (checkedAt !== undefined && (!this.isSplit || performance.now() - checkedAt < RECHECK_MS)) return;
+    question.checkedAt = Infinity;
+    const page = await this.client.history(session, { filter: { type: "tool.*" }, capture: "none", limit: 100 }).catch(() => undefined);
+    for (const event of page ? eventsOf(page) : []) this.sessions.byName.get(session)?.questions.moveOn(event);
+    if (page) question.checkedAt = performance.now();
+    else setTimeout(() => (question.checkedAt = undefined), RECHECK_MS);
+    redraw();
+  }
+
+  /** Tells an agent that waits only if someone can answer that this page is open. @param {Question} question */
+  hold(question) {
+    const { id, session, event, isHeld, isInTerminal } = question;
+    if (isHeld || isInTerminal || event?.data.needs_hold !== true || !state.hasCommands) return;
+    question.isHeld = true;
+    // The relay refuses this if the user may not answer. The agent then asks in its terminal, as it should.
+    this.client.command({ type: RESPOND, session, subject: id, cause: id, hold: true, data: { answer: {} } });
   }
 
   /** @param {Gap} gap */
@@ -186,6 +258,8 @@ class Follower {
     if (reason === "dropped") this.note(`The relay dropped ${count(dropped, "debug or info event")} here because this page read too slowly.`, true);
     else if (reason === "evicted") this.note("Gap: some events were evicted before this page received them.", true);
     else this.note("Gap: the relay has lost its history, so some events may be missing.", true);
+    // After an unknown cursor, the relay replays all that it has.
+    if (reason === "unknown-cursor" && this.loader) return void this.start();
     // A gap on a live connection means that the page has fallen behind. A missing event may have closed a question.
     if (this.isSplit || this.client.status.state !== "live") return;
     this.isOverloaded = true;

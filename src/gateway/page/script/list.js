@@ -12,7 +12,8 @@ const ROWS_MAX = 5000;
 function eventRow(event, request) {
   const { severity, agent, type, session = "" } = event;
   // A tool's result does not repeat the command, so take it from the request.
-  const summary = says(request ? { ...event, data: { ...event.data, tool: { name: says(request) } } } : event);
+  const isHold = type === "control.attention.respond" && event.attributes.hold === true;
+  const summary = isHold ? "Someone is there to answer" : says(request ? { ...event, data: { ...event.data, tool: { name: says(request) } } } : event);
   const texts = [cell("agent", agent), cell("type", type), cell("says", summary), cell("of", session)];
   const row = el("details", { className: severity }, el("summary", {}, clock(event.ms, event.time), severitySign(severity), ...texts));
   row.ontoggle = () => {

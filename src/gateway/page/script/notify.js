@@ -1,6 +1,6 @@
 // @ts-check
 // Tells a user who is looking elsewhere that an agent waits: in the tab's title, and by desktop notification.
-/* global $, clipped, oneLine, says, selectSession, state */
+/* global $, clipped, oneLine, openQuestion, state */
 /* exported Notifier */
 
 const NOTIFY_KEY = `aep-relay notify ${location.pathname}`;
@@ -41,6 +41,11 @@ class Notifier {
     $("notify").ariaPressed = String(this.isEnabled);
   }
 
+  /** Treats questions as known, because they were asked before the page loaded. @param {Question[]} questions */
+  skip(questions) {
+    for (const question of questions) if (!this.known?.has(question)) this.known?.set(question, undefined);
+  }
+
   /** Announces new questions, and withdraws the notifications of closed ones. @param {Session[]} waiting */
   update(waiting) {
     const title = waiting.length ? `(${waiting.length}) aep-relay` : "aep-relay";
@@ -56,20 +61,21 @@ class Notifier {
     for (const [question, session] of open) {
       if (known.has(question)) continue;
       const hasRoom = this.isEnabled && [...known.values()].filter(Boolean).length < NOTIFICATIONS;
-      known.set(question, hasRoom && question.event ? this.show(session, question.event) : undefined);
+      known.set(question, hasRoom ? this.show(session, question) : undefined);
     }
   }
 
-  /** @param {Session} session @param {AepEvent} request */
-  show({ name, title }, request) {
+  /** @param {Session} session @param {Question} question */
+  show({ name, title, agent }, { id, gist, isInTerminal }) {
     if (document.hasFocus() && state.view?.name === name) return undefined;
     try {
       // With a tag, several tabs show one notification.
-      const options = { body: oneLine(says(request)), tag: clipped(`${request.id} ${name}`) };
-      const notification = new Notification(oneLine(clipped(`${request.agent} asks: ${title}`)), options);
+      const options = { body: oneLine(gist), tag: clipped(`${id} ${name}`) };
+      const heading = `${agent} ${isInTerminal ? "waits in the terminal" : "asks"}: ${title}`;
+      const notification = new Notification(oneLine(clipped(heading)), options);
       notification.onclick = () => {
         window.focus();
-        if (state.view?.name !== name) selectSession(name);
+        openQuestion(name, id);
       };
       return notification;
     } catch {

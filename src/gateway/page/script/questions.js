@@ -1,15 +1,24 @@
 // @ts-check
 // Tracks which questions (`attention.requested`) of a session still wait for an answer.
-/* global asText, comparePositions, relayNow */
+/* global asText, comparePositions, itemsOf, member, relayNow, says */
 /* exported Questions */
 
 /** Maximum number of questions remembered per session. Closed ones are forgotten first, then the oldest. */
 const QUESTIONS = 200;
 
+/** The agents whose older hooks leave a question to the terminal after a timeout, without saying so. */
+const TERMINAL_AGENTS = ["claude-code", "codex"];
+/** The types of event that show that an agent no longer waits at its prompt. The end of its run does so too. */
+const STEPS = /^(tool\.|run\.started$|session\.started$|delegation\.subagent\.stopped$)/;
+const DISMISSED_KEY = `aep-relay dismissed ${location.pathname}`;
+const DISMISSED = "Dismissed on this page.";
+/** Maximum dismissed questions that the browser remembers. The oldest of them appears again after a reload. */
+const DISMISSALS = 500;
+
 /** The event types that close a question, and what the page then shows. */
 const CLOSED_BY = new Map([
   ["attention.answered", "Answered."],
-  ["attention.resolved", "The agent closed this question."],
+  ["attention.resolved", "The agent no longer waits for an answer."],
   ["attention.timeout", "This question timed out."],
   ["run.finished", "The run has finished."],
   ["run.failed", "The run has failed."],
@@ -19,11 +28,22 @@ const CLOSED_BY = new Map([
 
 /**
  * @typedef {object} Question
+ * @property {string} id
+ * @property {string} session
  * @property {string} [run]
  * @property {number} epoch
  * @property {number} [seq]
+ * @property {number} ms When it was asked.
+ * @property {number} deadline In milliseconds, or `NaN` if it has none.
+ * @property {string} gist The request in one line.
+ * @property {boolean} isInTerminal Whether it can be answered only in the agent's own interface.
  * @property {AepEvent} [event] The request, until an event closes the question.
- * @property {AepEvent} [answer] The `attention.answered` event.
+ * @property {string} [continues] The id of the question that this one continues in the terminal.
+ * @property {boolean} [isContinued] Whether another question continues this one.
+ * @property {boolean} [isInferred] Whether it has no request of its own, so that no event will close it.
+ * @property {number} [checkedAt] When the page last searched the history for the end of an inferred question.
+ * @property {boolean} [isHeld] Whether the page has told the agent that someone is there to answer.
+ * @property {boolean} [isDenied]
  * @property {string} [closed] Why the question no longer waits.
  * @property {boolean} [isExpired] Whether it closed without an event that says what became of it.
  */
@@ -41,6 +61,46 @@ function expiryOf(request, epoch) {
   return request.epoch < epoch ? "This question has expired, because its agent restarted." : "";
 }
 
+/** Returns whether an event reports that a request was denied. @param {AepEvent} event */
+const isDenial = ({ type, data }) => type === "attention.answered" && member(data, "answer.option") === "deny";
+
+/** Returns whether an event says that an answer cannot be given through the relay. @param {AepEvent} event */
+const excludesRelay = ({ data }) => Array.isArray(data.respond_via) && !data.respond_via.includes("control");
+
+/** @param {AepEvent} request @returns {Question} */
+function questionOf(request) {
+  const { id, session = "", run, epoch, seq, ms } = request;
+  const isInTerminal = excludesRelay(request);
+  // A part of a string can keep the whole string in memory, and a copy does not.
+  const gist = structuredClone(says(request));
+  return { id, session, run, epoch, seq, ms, deadline: deadlineOf(request), gist, isInTerminal, event: request };
+}
+
+/** The questions that the user has dismissed in this browser, oldest first. */
+const dismissals = {
+  /** @type {string[]} */
+  keys: [],
+  keyOf: (/** @type {Question} */ { session, id }) => JSON.stringify([session, id]).slice(0, 600),
+  load() {
+    try {
+      this.keys = localStorage.getItem(DISMISSED_KEY)?.split("\n") ?? [];
+    } catch {
+      // The browser blocks storage.
+    }
+  },
+  /** @param {Question} question */
+  add(question) {
+    this.load();
+    this.keys = [...this.keys, this.keyOf(question)].slice(-DISMISSALS);
+    try {
+      localStorage.setItem(DISMISSED_KEY, this.keys.join("\n"));
+    } catch {
+      // The question then appears again after a reload.
+    }
+  },
+};
+dismissals.load();
+
 /** The questions of one session. Applying an event a second time changes nothing. */
 class Questions {
   /** @type {Map<string, Question>} */
@@ -50,21 +110,10 @@ class Questions {
 
   /** Applies an event. Returns whether its type can affect questions. @param {AepEvent} event */
   apply(event) {
-    const { id, type, run, epoch, seq, subject, cause } = event;
-    const closed = CLOSED_BY.get(type);
-    if (!closed && type !== "attention.requested") return false;
-    if (!closed && !this.byId.has(id)) this.byId.set(id, { run, epoch, seq, event });
-    for (const [key, question] of closed ? this.byId : []) {
-      if (type.startsWith("attention.")) {
-        // The agent's word replaces an expiry, since an answer can arrive at the last moment.
-        if ((key !== subject && key !== cause) || (question.closed && !question.isExpired)) continue;
-        const answer = type === "attention.answered" ? event : undefined;
-        Object.assign(question, { closed, answer, event: undefined, isExpired: false });
-      } else if (comparePositions(question, event) <= 0 && (type === "session.ended" || question.run === run)) {
-        question.closed ??= closed;
-        question.event = undefined;
-      }
-    }
+    const closed = CLOSED_BY.get(event.type);
+    if (closed) this.close(event, closed);
+    else if (event.type !== "attention.requested") return false;
+    else if (!this.byId.has(event.id)) this.add(questionOf(event));
     if (this.byId.size > QUESTIONS) {
       const all = [...this.byId];
       const [key, forgotten] = all.find(([, question]) => question.closed) ?? all[0];
@@ -75,14 +124,74 @@ class Questions {
     return true;
   }
 
-  /** Closes the questions that have expired. Returns whether there were any. @param {number} epoch */
+  /** @param {Question} question */
+  add(question) {
+    // Claude Code announces the prompt that follows a timeout. That is the same question, and an event will close it.
+    const last = [...this.byId.values()].at(-1);
+    if (last?.isInferred && question.isInTerminal && !question.event?.subject && last.seq === (question.seq ?? 0) - 1) {
+      this.byId.delete(last.id);
+      question = Object.assign(last, { id: question.id, isInferred: false });
+    }
+    if (dismissals.keys.includes(dismissals.keyOf(question))) question.closed = DISMISSED;
+    this.byId.set(question.id, question);
+  }
+
+  /** Closes the questions that an event ends. @param {AepEvent} event @param {string} closed */
+  close(event, closed) {
+    const { type, run, subject, cause, data } = event;
+    for (const question of [...this.byId.values()]) {
+      const request = question.event;
+      if (type.startsWith("attention.")) {
+        // The agent's word replaces an expiry, since an answer can arrive at the last moment.
+        if ((question.id !== subject && question.id !== cause) || (question.closed && !question.isExpired)) continue;
+        // Report the option that the agent applied: another user may have answered first.
+        const applied = itemsOf(request?.data.options).find(({ id }) => id === member(data, "answer.option"));
+        question.closed = applied ? `Answered: ${applied.label.slice(0, 100)}.` : closed;
+        Object.assign(question, { event: undefined, isExpired: false, isDenied: isDenial(event) });
+        const isHandedOver = excludesRelay(event) || (type === "attention.timeout" && TERMINAL_AGENTS.includes(event.agent));
+        if (request && isHandedOver && type !== "attention.answered") this.handOver(question, request, event);
+      } else if (comparePositions(question, event) <= 0 && (type === "session.ended" || question.run === run)) {
+        question.closed ??= closed;
+        question.event = undefined;
+      }
+    }
+  }
+
+  /** Continues a question in the terminal. @param {Question} earlier @param {AepEvent} request @param {AepEvent} end */
+  handOver(earlier, request, { id, epoch, seq, ms }) {
+    const data = { ...request.data, respond_via: ["oob"], expires_at: undefined };
+    earlier.isContinued = true;
+    this.add({ ...questionOf({ ...request, id, epoch, seq, ms, data }), continues: earlier.id, isInferred: true });
+  }
+
+  /** Closes the inferred questions whose agent has moved on, as this event shows. @param {AepEvent} event */
+  moveOn(event) {
+    const { type, run, cause } = event;
+    if (!this.open.length || !STEPS.test(type)) return;
+    for (const question of this.open) {
+      // Subagents and parallel calls continue while one call waits.
+      const call = question.event?.cause;
+      const isOtherCall = /^tool\.(?!requested)/.test(type) && !!cause && !!call && cause !== call;
+      const isOtherRun = !!run && !!question.run && run !== question.run;
+      if (question.isInferred && !isOtherCall && !isOtherRun && comparePositions(question, event) < 0)
+        question.closed = CLOSED_BY.get("attention.resolved");
+    }
+    this.open = this.open.filter(({ closed }) => !closed);
+  }
+
+  /** Stops showing a question in this browser. The agent is not told. @param {Question} question */
+  dismiss(question) {
+    dismissals.add(question);
+    question.closed ??= DISMISSED;
+    this.open = this.open.filter((other) => other !== question);
+  }
+
+  /** Closes the questions that have expired. @param {number} epoch */
   expire(epoch) {
-    const before = this.open.length;
     this.open = this.open.filter((question) => {
       const closed = question.event && expiryOf(question.event, epoch);
       if (closed) Object.assign(question, { closed, isExpired: true });
-      return !closed;
+      return !question.closed;
     });
-    return this.open.length < before;
   }
 }

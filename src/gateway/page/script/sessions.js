@@ -1,7 +1,7 @@
 // @ts-check
 // The sessions: what the page knows about each, and their list.
-/* global $, Questions, STALE_MS, Search, arrange, asText, cell, comparePositions, count, el, localTime, oneLine,
-   relayNow, selectSession, span, state */
+/* global $, Activity, Questions, STALE_MS, Search, arrange, asText, cell, comparePositions, count, el, isNarrowed,
+   localTime, oneLine, relayNow, selectSession, shortId, span, state */
 /* exported SessionList */
 
 /** Maximum sessions in memory. The least recently active are forgotten, and those that wait for an answer last. */
@@ -9,12 +9,6 @@ const SESSIONS = 10_000;
 /** Sessions added to the list by each press of "Show more". */
 const SESSION_ROWS = 500;
 
-/** The activity that each type of event shows. Other types leave the activity unchanged. */
-const ACTIVITIES = Object.entries({
-  working: /^(run\.(started$|step\.)|tool\.|progress\.|resource\.|delegation\.subagent\.started$)/,
-  idle: /^(session\.started|run\.(finished|failed|cancelled))$/,
-  ended: /^session\.ended$/,
-});
 /** The activities that come first in the list. All other sessions follow, the most recently active first. */
 const LIST_ORDER = ["waiting", "working"];
 
@@ -38,13 +32,12 @@ class Session {
   directory = "";
   /** The first prompt. @type {Position & {text: string} | undefined} */
   prompt;
-  /** The latest event that shows an activity. @type {Position & {activity: string} | undefined} */
-  latest;
+  work = new Activity();
   epoch = 0;
   firstMs = Infinity;
   lastMs = -Infinity;
-  /** Whether one of its events matches the filter. */
-  isMatch = false;
+  /** The time of its latest event that matches the filter and the end time, if there is one. @type {number | undefined} */
+  matchMs;
   /** @type {HTMLElement | undefined} */
   row;
   rowText = "";
@@ -69,13 +62,12 @@ class Session {
     }
     if (type === "run.started" && text(data.prompt) && (!this.prompt || comparePositions(event, this.prompt) < 0))
       this.prompt = { epoch, seq, text: text(data.prompt).replace(/\s+/g, " ") };
-    const activity = ACTIVITIES.find(([, types]) => types.test(type))?.[0];
-    if (activity && (!this.latest || comparePositions(event, this.latest) >= 0)) this.latest = { epoch, seq, activity };
+    this.questions.moveOn(event);
+    this.work.apply(event);
   }
 
-  /** The name, with a final UUID reduced to its end. Time-ordered UUIDs of one day all begin alike. */
   get shortName() {
-    return this.name.replace(/[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{4}([\da-f]{8})$/i, "…$1");
+    return shortId(this.name);
   }
 
   /** The name that the session's events suggest, or "". */
@@ -87,11 +79,18 @@ class Session {
     return this.givenName || (this.shortName === this.name ? this.name : `${this.agent} ${this.shortName}`);
   }
 
-  /** "waiting", "working", "idle" or "ended". */
+  /** "waiting", "working", "idle", "failed" or "ended". */
   get activity() {
     if (this.questions.open.length) return "waiting";
-    const activity = this.latest?.activity ?? "working";
+    const activity = this.work.state;
     return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
+  }
+
+  /** The activity as the page shows it. */
+  get status() {
+    const { open } = this.questions;
+    if (!open.length) return this.activity;
+    return open.every(({ isInTerminal }) => isInTerminal) ? "Waiting in the terminal" : `${count(open.length, "question")} waiting`;
   }
 
   /** Everything that identifies the session, one item per line. */
@@ -101,24 +100,24 @@ class Session {
 
   /** Updates and returns the session's row in the list. */
   render() {
-    const { name, title, agent, machine, activity, description, lastMs } = this;
+    const { name, title, agent, machine, activity, status, description, lastMs } = this;
     const row = (this.row ??= /** @type {HTMLElement} */ (el("li", {}, el("button", { onclick: () => selectSession(name) }))));
     const button = /** @type {HTMLElement} */ (row.firstChild);
     button.ariaPressed = String(state.view?.name === name);
     const hasTime = Number.isFinite(lastMs);
     const age = hasTime ? span(Math.max(0, relayNow() - lastMs), true) : "";
-    const status = activity === "waiting" ? `${count(this.questions.open.length, "question")} waiting` : activity;
     const text = [description, age, status, this.firstMs].join("\n");
     if (text === this.rowText) return row;
     this.rowText = text;
     row.className = activity;
     button.dataset.session = name;
     button.title = [...description.split("\n").map(oneLine), hasTime ? `Last event: ${localTime(lastMs)}` : ""].join("\n");
-    // Sessions in one directory have the same title, so the second line tells them apart.
+    // Sessions in one directory have the same title, so the other lines tell them apart.
     const since = hasTime && `since ${localTime(this.firstMs).slice(0, -7)}`;
-    const parts = this.givenName ? [agent, machine, this.prompt?.text, this.shortName] : [title === name && agent, machine, since];
+    const prompt = this.prompt && this.prompt.text !== title ? [cell("prompt", this.prompt.text)] : [];
+    const parts = this.givenName ? [agent, machine, !prompt.length && this.shortName] : [title === name && agent, machine, since];
     const detail = parts.filter((part) => part && part !== title).join(" · ");
-    button.replaceChildren(cell("name", title), cell("age dim", age), cell("dim", detail), cell("activity", status));
+    button.replaceChildren(cell("name", title), cell("age dim", age), ...prompt, cell("dim", detail), cell("activity", status));
     return row;
   }
 }
@@ -166,18 +165,23 @@ class SessionList {
     this.rows += SESSION_ROWS;
   }
 
+  /** Draws the list, and returns the sessions in it. */
   draw() {
     const listed = [...this.byName.values()]
-      .filter((session) => !state.filter || session.isMatch || session.questions.open.length)
-      .filter((session) => this.search.findsText(`${session.description}\n${session.activity}`))
+      .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.questions.open.length)
+      .filter((session) => this.search.findsText(`${session.description}\n${session.status}`))
       .map((session) => {
+        if (state.until) return { session, rank: 0, ms: session.matchMs ?? 0 };
         const rank = LIST_ORDER.indexOf(session.activity);
         // Active sessions are ordered by their start, so that they do not swap places with every event.
         return rank < 0 ? { session, rank: LIST_ORDER.length, ms: session.lastMs } : { session, rank, ms: session.firstMs };
       });
     listed.sort((a, b) => a.rank - b.rank || b.ms - a.ms);
-    arrange($("sessions"), listed.slice(0, this.rows).map(({ session }) => session.render()));
+    const shown = listed.slice(0, this.rows).map(({ session }) => session);
+    arrange($("sessions"), shown.map((session) => session.render()));
+    $("sessions").dataset.empty = isNarrowed() || this.byName.size ? "No session matches." : "Sessions appear here when an agent connects.";
     $("total").textContent = listed.length ? count(listed.length) : "";
     $("more").hidden = listed.length <= this.rows;
+    return shown;
   }
 }

@@ -1,6 +1,7 @@
 // @ts-check
 // The timeline of one session: its runs, steps, tool calls and questions as bars that open to show their events.
-/* global $, STALE_MS, arrange, asText, cell, clock, el, expiryOf, member, oneLine, pretty, relayNow, says, sign, span */
+/* global $, STALE_MS, arrange, asText, cell, clock, el, expiryOf, isDenial, mainArgument, member, oneLine, pretty, relayNow,
+   says, shortId, sign, span, state */
 /* exported Timeline */
 
 /** Maximum spans that wait for their end. Beyond that, the oldest is shown without an end. */
@@ -9,12 +10,12 @@ const OPEN_SPANS = 1000;
 const ENDS = new Map([
   ...["finished", "completed", "returned", "stopped", "resolved", "answered"].map((word) => /** @type {const} */ ([word, "done"])),
   ["failed", "failed"],
-  ["denied", "failed"],
-  ["timeout", "failed"],
+  ["denied", "denied"],
+  ["timeout", "expired"],
   ["cancelled", "cancelled"],
 ]);
 /** @type {Record<string, string>} */
-const STATES = { open: "▸", done: "✓", failed: "✕", cancelled: "⊘", expired: "⊘", lost: "?" };
+const STATES = { open: "▸", done: "✓", failed: "✕", denied: "✕", cancelled: "⊘", expired: "⊘", closed: "–", lost: "?" };
 const KINDS = new Map([
   ["run.step", "step"],
   ["attention", "question"],
@@ -32,6 +33,8 @@ const KINDS = new Map([
  * @property {number} start
  * @property {number} [end]
  * @property {string} state A key of `STATES`.
+ * @property {boolean} [isDelegated] Whether it is a subagent's own run.
+ * @property {number} [deniedAt] When the question about this tool call was denied.
  */
 
 /** @param {AepEvent} [event] */
@@ -44,6 +47,28 @@ function spanKey(kind, { run, step, data }) {
   return ["tool.call_id", "task.id", "child.session"].map((path) => asText(member(data, path))).find((id) => id !== undefined);
 }
 
+/** Returns the state in which an event leaves the span that it ends. @param {AepEvent} event @param {string} usual */
+function outcomeAfter(event, usual) {
+  const { status, resolution } = event.data;
+  if (isDenial(event)) return "denied";
+  if (event.type === "attention.resolved" && resolution === "dismissed") return "closed";
+  return status === "failed" || status === "error" ? "failed" : usual;
+}
+
+/** Returns the open tool call that a question is about, if that is certain. @param {AepEvent} request @param {Span[]} open */
+function callAskedAbout({ cause, run, subject, data }, open) {
+  const calls = open.filter(({ kind, deniedAt }) => kind === "tool" && deniedAt === undefined);
+  const named = calls.find(({ first }) => first.id === cause);
+  if (named) return named;
+  // A hook's question has no call id. It names the tool, and quotes the command.
+  const alike = calls.filter(({ first }) => first.run === run && subject !== undefined && first.subject === subject);
+  const quoted = alike.filter(({ first }) => {
+    const command = asText(mainArgument(first.data.args ?? first.data.args_redacted));
+    return command === undefined || asText(data.prompt)?.includes(command);
+  });
+  return quoted.length === 1 ? quoted[0] : undefined;
+}
+
 /** Pairs the events that begin and end something. @param {AepEvent[]} events Oldest first. @param {number} epoch */
 function spansOf(events, epoch) {
   /** @type {Span[]} */
@@ -52,15 +77,15 @@ function spansOf(events, epoch) {
   let open = [];
   /** The time of each run's latest event. @type {Map<string | undefined, number>} */
   const activeAt = new Map();
-  const abandon = (/** @type {(one: Span) => boolean} */ which) => {
+  const abandon = (/** @type {(one: Span) => boolean} */ which, state = "lost") => {
     for (const one of open.filter(which)) {
       const isExpired = one.kind === "attention" && expiryOf(one.first, epoch);
-      Object.assign(one, { end: activeAt.get(one.first.run), state: isExpired ? "expired" : "lost" });
+      Object.assign(one, { end: activeAt.get(one.first.run), state: isExpired ? "expired" : state });
     }
     open = open.filter((one) => one.state === "open");
   };
   for (const event of events) {
-    const { type, run, cause, subject, data, ms } = event;
+    const { type, run, cause, subject, ms } = event;
     const dot = type.lastIndexOf(".");
     const [kind, word] = [type.slice(0, dot), type.slice(dot + 1)];
     if (event.seq !== undefined) activeAt.set(run, ms);
@@ -68,23 +93,37 @@ function spansOf(events, epoch) {
     if (/^(session|agent|control)$/.test(kind)) continue;
     const key = spanKey(kind, event);
     if (/^(started|requested|planned)$/.test(word)) {
-      spans.push({ kind, key, first: event, start: ms, state: "open" });
+      const isDelegated = kind === "run" && open.some((one) => one.kind === "delegation.subagent" && one.first.run === run);
+      spans.push({ kind, key, first: event, start: ms, state: "open", isDelegated });
       if (open.push(spans[spans.length - 1]) > OPEN_SPANS) abandon((one) => one === open[0]);
     }
     const outcome = ENDS.get(word);
     if (!outcome) continue;
-    const ending = { end: ms, last: event, state: data.status === "failed" || data.status === "error" ? "failed" : outcome };
+    const ending = { end: ms, last: event, state: outcomeAfter(event, outcome) };
     const isNamed = (/** @type {Span} */ { first }) => first.id === cause || first.id === subject;
     const isAlike = (/** @type {Span} */ one) =>
       kind !== "attention" && (key === undefined ? one.first.run === run && one.first.subject === subject : one.key === key);
     const index = open.findLastIndex((one) => one.kind === kind && (isNamed(one) || isAlike(one)));
-    if (index >= 0) Object.assign(open.splice(index, 1)[0], ending);
+    // An agent that is told to continue ends its run a second time.
+    const repeated = kind === "run" && key !== undefined ? spans.findLast((one) => one.kind === kind && one.key === key) : undefined;
+    const ended = index >= 0 ? open.splice(index, 1)[0] : repeated;
+    if (ended) Object.assign(ended, ending);
     else if (kind !== "attention") spans.push({ kind, key, first: event, start: ms - (durationOf(event) ?? 0), ...ending });
-    if (kind === "run") abandon((one) => one.first.run === run);
+    const refused = ended && isDenial(event) && callAskedAbout(ended.first, open);
+    if (refused) refused.deniedAt = ms;
+    // A subagent's own run has no end of its own.
+    const delegated = kind === "delegation.subagent" && open.find((one) => one.isDelegated && one.key === run);
+    if (delegated) Object.assign(delegated, ending);
+    // A subagent can outlive the run that started it.
+    const isOver = (/** @type {Span} */ one) => one.first.run === run && one.state === "open" && one.kind !== "delegation.subagent";
+    if (kind === "run" || delegated) abandon(isOver, outcome === "cancelled" ? outcome : "lost");
   }
+  // Most agents report no end for a call that was denied.
+  for (const one of spans) if (one.deniedAt !== undefined && !one.last) Object.assign(one, { end: one.deniedAt, state: "denied" });
+  open = open.filter((one) => one.state === "open");
   abandon(({ kind, first }) => first.epoch < epoch || (kind === "attention" && !!expiryOf(first, epoch)));
   // Some agents never end a run. A run is over if nothing in it is open and a later run has begun since.
-  const latestStart = spans.findLast(({ kind }) => kind === "run")?.start ?? 0;
+  const latestStart = spans.findLast(({ kind, isDelegated }) => kind === "run" && !isDelegated)?.start ?? 0;
   const busy = new Set(open.filter(({ kind }) => kind !== "run").map(({ first }) => first.run));
   abandon(({ kind, first }) => kind === "run" && !busy.has(first.run) && (activeAt.get(first.run) ?? 0) < latestStart);
   return spans;
@@ -96,9 +135,9 @@ const saysWithout = (event, ...names) =>
 
 /** @param {Span} span */
 function labelOf({ kind, key, first, last, state }) {
-  if (kind === "run") return asText(first.data.prompt)?.slice(0, 300) || first.run || "";
+  if (kind === "run") return asText(first.data.prompt)?.slice(0, 300) || shortId(first.run ?? "");
   const label = saysWithout(first, "duration_ms") || key || "";
-  return state === "failed" && last && last !== first ? `${label}: ${saysWithout(last, "tool", "duration_ms")}` : label;
+  return (state === "failed" || last?.type === "tool.denied") && last && last !== first ? `${label}: ${saysWithout(last, "tool", "duration_ms")}` : label;
 }
 
 class Timeline {
@@ -120,7 +159,8 @@ class Timeline {
   draw(search, limit, emptyText) {
     const lastMs = this.spans.reduce((ms, one) => Math.max(ms, one.end ?? one.start), -Infinity);
     // What is open lasts until now, unless the session has long been silent.
-    const now = relayNow() - lastMs < STALE_MS ? Math.max(lastMs, relayNow()) : lastMs;
+    const present = state.until ? Date.parse(state.until) : relayNow();
+    const now = present - lastMs < STALE_MS ? Math.max(lastMs, present) : lastMs;
     // Each run has its own scale. On the scale of a long session, no bar could be told from another.
     /** @type {Map<string | undefined, {start: number, end: number}>} */
     const scales = new Map();
@@ -146,7 +186,7 @@ class Timeline {
     const row = this.rows.get(first) ?? { element: el("li", {}, el("details", {}, el("summary"))), content: "" };
     const share = (/** @type {number} */ ms) => Math.round(((ms - scale.start) / (scale.end - scale.start || 1)) * 1000) / 10;
     const duration = span(durationOf(last) ?? Math.max(0, end - start));
-    const took = { lost: "no end", expired: "expired", open: `${duration} …` }[state] ?? duration;
+    const took = { lost: "no end", open: `${duration} …`, done: duration, failed: duration }[state] ?? state;
     const content = [state, took, share(start), share(end)].join();
     if (content === row.content) return row;
 

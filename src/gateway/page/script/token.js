@@ -1,13 +1,14 @@
 // @ts-check
-// Checks the bearer token and keeps it in `sessionStorage`, so that it survives a reload. Both pages use this file.
-/* exported savedToken, signIn, signOut */
+// Checks the bearer token and keeps it in `sessionStorage`, so that it survives a reload. If the user asks for it, the
+// token is also kept in `localStorage`, for the new tab that a link opens. Both pages use this file.
+/* exported rememberToken, savedToken, signIn, signOut */
 
 /** Includes the path, because a proxy can serve several relays from one origin. */
 const TOKEN_KEY = `aep-relay token ${location.pathname}`;
 
 function savedToken() {
   try {
-    return sessionStorage.getItem(TOKEN_KEY) ?? "";
+    return sessionStorage.getItem(TOKEN_KEY) ?? localStorage.getItem(TOKEN_KEY) ?? "";
   } catch {
     return "";
   }
@@ -20,6 +21,16 @@ function saveToken(token) {
     else sessionStorage.removeItem(TOKEN_KEY);
   } catch {
     // The browser blocks storage. The page still works, and asks again after a reload.
+  }
+}
+
+/** Keeps the token for other tabs, or removes the kept one if `token` is empty. @param {string} token */
+function rememberToken(token) {
+  try {
+    if (token) localStorage.setItem(TOKEN_KEY, token);
+    else localStorage.removeItem(TOKEN_KEY);
+  } catch {
+    // The browser blocks storage, so a new tab asks again.
   }
 }
 
@@ -45,5 +56,6 @@ async function signIn(candidate) {
 
 function signOut() {
   saveToken("");
+  rememberToken("");
   location.reload();
 }

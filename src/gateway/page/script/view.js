@@ -1,6 +1,7 @@
 // @ts-check
 // The selected session: loads its events on demand, newest first, and saves them as a file.
-/* global $, EventStore, SessionControls, Timeline, count, el, isFilterable, newClient, oneLine, parseEvent, redraw */
+/* global $, Channel, EventStore, SessionControls, Timeline, el, isFilterable, newClient, oneLine, parseEvent, redraw,
+   state */
 /* exported SessionView */
 
 /** Maximum events of the selected session in memory. */
@@ -8,8 +9,6 @@ const SESSION_EVENTS = 50_000;
 /** Events per request: when a session is opened or scrolled back, and when all of it is read. */
 const PAGE_EVENTS = 500;
 const BULK_EVENTS = 1000;
-/** Milliseconds for which a question's card waits for the tool call that the question is about. */
-const CAUSE_TIMEOUT = 5000;
 
 /** @param {{events: RelayEvent[], json: string[]}} page */
 const eventsOf = ({ events, json }) => events.map((event, index) => parseEvent(json[index], event));
@@ -33,18 +32,17 @@ class SessionView {
   follower;
   needsFollower = false;
 
-  /** @param {RelayClient} client @param {string} name @param {() => void} onLoad Called after each page. */
-  constructor(client, name, onLoad) {
-    this.client = client;
+  /** @param {Roster} roster @param {string} name @param {() => void} onLoad Called after each page. */
+  constructor(roster, name, onLoad) {
+    this.client = roster.client;
     this.name = name;
     this.onLoad = onLoad;
-    this.controls = new SessionControls(client, name, (id) => this.findEvent(id));
+    this.controls = new SessionControls(new Channel(roster, name));
   }
 
   close() {
     this.loading.abort();
     this.follower?.close();
-    this.controls.isClosed = true;
   }
 
   /** Loads the newest page. Events that are already loaded stay. @param {boolean} needsFollower */
@@ -71,8 +69,8 @@ class SessionView {
     try {
       do {
         const limit = isAll ? BULK_EVENTS : PAGE_EVENTS;
-        const page = await this.client.history(this.name, { limit, before: this.before, signal });
-        if (this.needsFollower && !this.follower) this.follow(page.cursor);
+        const page = await this.client.history(this.name, { limit, before: this.before, until: state.until, signal });
+        if (this.needsFollower && !this.follower && !state.until) this.follow(page.cursor);
         this.store.prepend(eventsOf(page));
         [this.before, this.isEvicted, this.error] = [page.next, page.evicted, ""];
         this.onLoad();
@@ -103,14 +101,6 @@ class SessionView {
     redraw();
   }
 
-  /** Returns one of the session's events, if the relay still has it. @param {string} id */
-  async findEvent(id) {
-    const loaded = this.store.entries.findLast(({ event }) => event?.id === id)?.event;
-    if (loaded || !isFilterable(id)) return loaded;
-    const query = { filter: { id }, limit: 1, signal: AbortSignal.timeout(CAUSE_TIMEOUT) };
-    return this.client.history(this.name, query).then((page) => eventsOf(page)[0], () => undefined);
-  }
-
   /** Saves all events that the relay has of the session as JSON Lines, oldest first and byte for byte. */
   async download() {
     const pages = [];
@@ -135,7 +125,7 @@ class SessionView {
   get extent() {
     if (this.error) return this.error;
     if (this.isLoading || this.before === undefined) return "Loading…";
-    if (this.store.isTrimmed || (this.before && this.store.isFull)) return "The page holds no more events. Download the session to see all.";
+    if (this.store.isTrimmed || (this.before && this.store.isFull)) return "The page holds no more events. To see older ones, set Until or download the session.";
     if (this.before) return "Older events are not loaded yet.";
     return this.isEvicted ? "The relay has evicted the older events." : "";
   }
@@ -143,26 +133,27 @@ class SessionView {
   /** @param {Session | undefined} session @param {EventList} list */
   draw(session, { search, limit }) {
     const events = this.store.sorted().flatMap(({ event }) => event ?? []);
-    this.timeline.update(events, session?.epoch ?? 0);
+    this.timeline.update(events, state.until ? (events.at(-1)?.epoch ?? 0) : (session?.epoch ?? 0));
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
     const { spans } = this.timeline;
-    this.controls.draw(spans.findLast((one) => one.kind === "run" && one.state === "open")?.first.run);
+    // A view of the past does not know which run is in progress.
+    if (state.until) $("toolbar").hidden = true;
+    else this.controls.draw(spans.findLast((one) => one.kind === "run" && one.state === "open")?.first.run);
 
     const title = session?.title ?? this.name;
-    const waiting = session?.questions.open.length;
     const failed = spans.filter((one) => one.state === "failed").length;
     const calls = events.filter(({ type }) => type === "tool.requested");
     const facts = [
-      waiting ? `${count(waiting, "question")} waiting` : session?.activity,
+      session?.status,
       session?.agent,
       session?.machine,
       session?.directory,
       failed && `${failed} failed`,
       calls.length && calls.every(({ data }) => !data.args && !data.args_redacted) && "tool arguments are not captured",
-      title !== this.name && this.name,
+      session?.givenName && session.shortName,
     ];
     const text = oneLine(facts.filter(Boolean).join(" · "));
     if ($("line-title").textContent !== oneLine(title) + text)
-      $("line-title").replaceChildren(oneLine(title), el("small", { title: text }, text));
+      $("line-title").replaceChildren(oneLine(title), el("small", { title: `${text}\n${oneLine(this.name)}` }, text));
   }
 }

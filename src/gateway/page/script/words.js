@@ -73,9 +73,25 @@ function mainArgument(args) {
   return Array.isArray(main) && main.every((word) => typeof word === "string") ? main.join(" ") : main;
 }
 
+/** Replaces a patch in Codex's format with the names of its files. @param {string} text */
+function withoutPatch(text) {
+  const start = text.indexOf("*** Begin Patch\n");
+  const files = start < 0 ? [] : [...text.slice(start).matchAll(/^\*\*\* (Add|Update|Delete) File: (.*)/gm)];
+  if (!files.length) return text;
+  const rest = /^\*\*\* End Patch\n?(.*)/ms.exec(text.slice(start))?.[1] ?? "";
+  return text.slice(0, start) + files.map(([, verb, file]) => `${verb.toLowerCase()} ${file}`).join(", ") + (rest && ` ${rest}`);
+}
+
+/** Reduces a final UUID to its end. Time-ordered UUIDs of one day all begin alike. @param {string} id */
+const shortId = (id) => id.replace(/[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{4}([\da-f]{8})$/i, "…$1");
+
 /** The wording of members whose bare value would be unclear. @type {Record<string, (value: string) => string>} */
 const WORDINGS = {
   "answer.option": (id) => `answer: ${id}`,
+  args: withoutPatch,
+  args_redacted: withoutPatch,
+  // A hook's request begins and ends with the same words each time.
+  prompt: (text) => withoutPatch(/^Permission requested: (.*)\nWorking directory: /s.exec(text)?.[1] ?? text),
   trigger: (who) => `by ${who}`,
   by: (who) => `by ${who}`,
   percent: (n) => `${n} %`,
@@ -110,7 +126,7 @@ function says({ type, subject, session, run, data, oddData }) {
   const found = groups.map((group) => group.split("|").map((path) => phrase(data, path)).find(Boolean)).filter(Boolean);
   if (found.length) return found.join(" · ");
   if (Object.keys(data).length) return clipped(JSON.stringify(data));
-  return /^control\.(?!accepted|rejected)/.test(type) ? `to ${session}` : (subject ?? run ?? "");
+  return /^control\.(?!accepted|rejected)/.test(type) ? `to ${shortId(session ?? "")}` : shortId(subject ?? run ?? "");
 }
 
 function count(n, what) {

@@ -1,0 +1,148 @@
+// @ts-check
+// The inbox: the open questions of all sessions, the most urgent first, and below them the latest closed ones.
+/* global $, Channel, QuestionCard, arrange, count, eventsOf, isFilterable, redraw, setText, state */
+/* exported Inbox */
+
+/** Maximum cards of open questions. The others appear as these close. */
+const OPEN_CARDS = 100;
+/** Maximum lines for closed questions. */
+const CLOSED_CARDS = 3;
+/** Milliseconds for which a card waits for the tool call that its question is about. */
+const CAUSE_TIMEOUT = 5000;
+/** Milliseconds for which the buttons ignore the pointer after a card has moved or closed. */
+const SETTLE_MS = 800;
+
+/** Orders questions by the numbers that `rank` gives them. @param {(question: Question) => number[]} rank */
+const byRank = (rank) => (/** @type {Question} */ a, /** @type {Question} */ b) => {
+  const other = rank(b);
+  return rank(a).map((value, index) => value - other[index]).find(Boolean) ?? 0;
+};
+
+class Inbox {
+  /** The cards of open questions. @type {Map<Question, QuestionCard>} */
+  open = new Map();
+  /** The cards of closed questions, the latest first. @type {QuestionCard[]} */
+  closed = [];
+  /** The closed questions that have had their line. @type {WeakSet<Question>} */
+  reported = new WeakSet();
+  /** The question that a link or a notification names. @type {{session: string, id: string, isShown?: boolean, outcome?: string} | undefined} */
+  linked;
+  /** Where the buttons of each card were after the last drawing. @type {Map<QuestionCard, number>} */
+  positions = new Map();
+  settleTimer = 0;
+
+  /** @param {Follower} follower @param {Roster} roster */
+  constructor(follower, roster) {
+    this.follower = follower;
+    this.roster = roster;
+  }
+
+  /** Returns whether a question is the linked one, or continues it in the terminal. @param {Question} question */
+  isLinked({ session, id, continues }) {
+    return session === this.linked?.session && (id === this.linked.id || continues === this.linked.id);
+  }
+
+  hideClosed() {
+    this.closed = [];
+  }
+
+  /** Returns the event that a question names as its cause, if the relay still has it. @param {Question} question */
+  async causeOf({ session, event }) {
+    const id = event?.cause;
+    if (id === undefined) return undefined;
+    const isCause = (/** @type {Entry} */ entry) => entry.event?.id === id && entry.event.session === session;
+    const loaded = (state.view?.store.entries.findLast(isCause) ?? this.follower.recent.entries.findLast(isCause))?.event;
+    if (loaded || !isFilterable(id)) return loaded;
+    const query = { filter: { id }, limit: 1, signal: AbortSignal.timeout(CAUSE_TIMEOUT) };
+    return this.follower.client.history(session, query).then((page) => eventsOf(page)[0], () => undefined);
+  }
+
+  /** @param {Question} question */
+  newCard(question) {
+    const card = new QuestionCard(question, new Channel(this.roster, question.session));
+    if (!question.closed) this.causeOf(question).then((cause) => card.fill(cause)).then(redraw);
+    return card;
+  }
+
+  /** Gives a closed question its line, once. @param {Question} question */
+  report(question) {
+    if (this.reported.has(question)) return;
+    this.reported.add(question);
+    this.closed = [this.open.get(question) ?? this.newCard(question), ...this.closed].slice(0, CLOSED_CARDS);
+  }
+
+  /** Chooses the cards to show. Returns the number of open questions. */
+  select() {
+    const { sessions, isCurrent } = this.follower;
+    // During a replay, a question can look open although its answer follows.
+    const all = isCurrent
+      ? sessions.waiting().flatMap(({ questions }) => questions.open)
+      : [...this.open.keys()].filter(({ closed }) => !closed);
+    for (const question of this.open.keys()) if (question.closed) this.report(question);
+    if (isCurrent) {
+      // An expired question explains why the selected session's agent has stopped waiting.
+      const latest = [...(state.view && sessions.byName.get(state.view.name)?.questions.byId.values()) ?? []].at(-1);
+      if (latest?.isExpired) this.report(latest);
+      const linked = this.linkedQuestion();
+      if (linked?.closed) this.report(linked);
+    }
+    this.closed = this.closed.filter(({ question }) => !question.isContinued);
+    const rank = (/** @type {Question} */ question) => [
+      Number(!this.isLinked(question)),
+      Number(question.isInTerminal),
+      Number(question.session !== state.view?.name),
+      question.deadline || Number.MAX_SAFE_INTEGER,
+      question.ms,
+    ];
+    const shown = all.sort(byRank(rank)).slice(0, OPEN_CARDS);
+    this.open = new Map(shown.map((question) => [question, this.open.get(question) ?? this.newCard(question)]));
+    return all.length;
+  }
+
+  linkedQuestion() {
+    const questions = this.linked && this.follower.sessions.byName.get(this.linked.session)?.questions.byId;
+    return [...(questions?.values() ?? [])].findLast((question) => this.isLinked(question));
+  }
+
+  /** Says why the first card is not the linked question, so that nobody answers it by mistake. */
+  linkNotice() {
+    if (this.linked?.outcome) return `The linked question has closed. ${this.linked.outcome}`;
+    const isMissing = this.linked && !this.linked.isShown && this.follower.knows(this.linked.session) && !this.linkedQuestion();
+    return isMissing ? "The linked question is not here. The relay no longer has it, or your token may not read it." : "";
+  }
+
+  draw() {
+    const focused = [...this.open.values()].find(({ element }) => element.contains(document.activeElement));
+    const total = this.select();
+    const open = [...this.open.values()].filter((card) => card.isFilled);
+    for (const card of [...open, ...this.closed]) card.update(this.follower.sessions.byName.get(card.question.session));
+    const linked = [...open, ...this.closed].find(({ question }) => this.isLinked(question));
+    const isArrival = !!linked && !this.linked?.isShown;
+    if (isArrival && this.linked) Object.assign(this.linked, { isShown: true, outcome: linked.question.closed });
+    const notice = this.linkNotice() || (total > OPEN_CARDS ? `${count(total - OPEN_CARDS)} more will appear as these close.` : "");
+    setText($("missing"), notice);
+    setText($("waiting"), total ? `${count(total)} waiting` : "none waiting");
+    $("inbox").hidden = !open.length && !this.closed.length && !notice;
+    $("tidy").hidden = !this.closed.length;
+    arrange($("questions"), open.map(({ element }) => element));
+    arrange($("answered"), this.closed.map(({ element }) => element));
+    // The focus goes to the next card and not to its button, so that a repeated key press answers nothing.
+    if (focused?.question.closed) (open[0] ?? focused).element.focus();
+    if (isArrival) {
+      for (const box of document.querySelectorAll("html, main, #questions")) box.scrollTop = 0;
+      linked.element.focus({ preventScroll: true });
+    }
+    for (const card of open) card.updateStatus();
+    this.guardClicks(open);
+  }
+
+  /** Keeps a click that was meant for one question from landing on another that has just taken its place. @param {QuestionCard[]} open */
+  guardClicks(open) {
+    const before = this.positions;
+    this.positions = new Map(open.map((card) => [card, card.element.offsetTop]));
+    if ([...before].every(([card, top]) => this.positions.get(card) === top)) return;
+    $("questions").classList.add("moving");
+    clearTimeout(this.settleTimer);
+    this.settleTimer = setTimeout(() => $("questions").classList.remove("moving"), SETTLE_MS);
+  }
+}

@@ -1,0 +1,110 @@
+//! The inbox: questions of several sessions, the link to one question, and what becomes of a question.
+
+use serde_json::{Value, json};
+
+use super::wait_for_count;
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::*;
+
+const ANSWERS_ONLY: &str = r#"{"control":{"ack_window_ms":60000,"accepts":["control.attention.respond"]}}"#;
+const OPEN_SESSIONS: &str = "[...document.querySelectorAll('#questions h3 a')].map((link) => link.textContent)";
+
+/// Returns the data of a request like a hook's, which expires after `minutes`.
+fn request(page: &mut Page, text: &str, minutes: u32) -> Value {
+    json!({
+        "kind": "permission", "prompt": format!("Permission requested: Bash — {text}\nWorking directory: ~/api"),
+        "options": [{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}], "respond_via": ["control"],
+        "expires_at": page.evaluate(&format!("new Date(Date.now() + {minutes} * 60_000).toISOString()")),
+    })
+}
+
+#[test]
+fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait("the token is asked for", "document.activeElement.id === 'token'");
+    page.evaluate("document.querySelector('#remember').click()");
+    page.enter("sesame");
+    page.wait_for("#install", "aep-relay hook install codex --capture redacted --url");
+
+    let mut agent = Ws::hello_with(&relay, "emitter", "codex", ANSWERS_ONLY);
+    let at = |session: &str, seq, kind: &str| event(session, seq).kind(kind).agent("codex").text("run", "r");
+    let ask = |session, data: Value| {
+        at(session, 1, "attention.requested").id("q&1").text("subject", "Bash").data(&data.to_string()).build()
+    };
+    let call = |session, command: &str| {
+        let data = json!({"tool": {"name": "Bash"}, "args": {"command": command}}).to_string();
+        at(session, 0, "tool.requested").text("subject", "Bash").data(&data).build()
+    };
+    let patch =
+        format!("*** Begin Patch\n*** Update File: a.go\n@@\n-\told\n+\t<b>new\n{}*** End Patch", " same\n".repeat(80));
+    agent.text(call("a b", &patch));
+    agent.text(ask("a b", request(&mut page, &patch, 30)));
+    agent.text(ask("later", request(&mut page, "make", 20)));
+    let mut held = request(&mut page, "git push", 10);
+    held["needs_hold"] = json!(true);
+    agent.text(ask("soon", held));
+
+    // An open page tells the agent that someone is there, without answering.
+    let hold = agent.json();
+    assert_eq!(
+        (&hold["session"], &hold["hold"], &hold["data"]),
+        (&json!("soon"), &json!(true), &json!({"answer": {}}))
+    );
+    wait_for_count(&mut page, ".choices button:enabled", 6);
+    assert_eq!(page.evaluate(OPEN_SESSIONS), json!(["soon", "later", "a b"]));
+    page.wait_for("#questions .question:first-child .left", "min left");
+
+    // The link opens in a new tab, which has no session storage.
+    page.open_tab("about:blank");
+    page.resize(390, 664);
+    page.visit(&format!("http://{}/#session=a+b&question=q%261", relay.address()));
+    assert_eq!(agent.json()["hold"], true);
+    wait_for_count(&mut page, ".choices button:enabled", 6);
+    assert_eq!(page.evaluate(OPEN_SESSIONS), json!(["a b", "soon", "later"]));
+    page.wait_for(".question .removed", "-\told");
+    page.wait_for(".question .added", "+\t<b>new");
+    page.wait_for(".question .status", "Scroll to read all");
+    assert_eq!(page.evaluate("document.querySelectorAll('.question mark, #commands button').length"), 0);
+    assert_eq!(page.evaluate("document.body.innerText.includes('No agent')"), false);
+    let deny = page.evaluate("document.querySelectorAll('.choices button')[1].getBoundingClientRect().toJSON()");
+    let [x, top, bottom] = ["x", "top", "bottom"].map(|side| deny[side].as_f64().unwrap());
+    assert!(bottom - top >= 44.0 && top >= 0.0 && bottom <= 664.0, "{deny}");
+    wait_for_count(&mut page, ".moving", 0);
+    page.click_at(&json!([x + 20.0, top + 20.0]));
+    let answer = agent.json();
+    assert_eq!((&answer["session"], &answer["data"]["answer"]["option"]), (&json!("a b"), &json!("deny")));
+    assert_eq!(page.evaluate("document.activeElement.matches('.question:first-child .status')"), true);
+
+    // The card collapses, and the focus moves to the next one.
+    agent.text(at("a b", 2, "attention.answered").text("subject", "q&1").data(&answer["data"].to_string()).build());
+    agent.text(at("a b", 3, "run.finished").build());
+    page.wait_for("#answered .status", "Answered: Deny.");
+    assert_eq!(page.evaluate("document.activeElement.matches('#questions .question:first-child')"), true);
+    page.wait_for("#spans .run", "r");
+    wait_for_count(&mut page, "#spans .denied", 2);
+    page.wait_for("#spans .denied", "Bash · update a.go");
+
+    // After a timeout the agent asks in its terminal, until it moves on or the user dismisses the question.
+    for session in ["soon", "later"] {
+        agent.text(at(session, 2, "attention.timeout").text("subject", "q&1").build());
+    }
+    wait_for_count(&mut page, "#questions .terminal", 2);
+    page.wait_for("#sessions .waiting", "Waiting in the terminal");
+    assert_eq!(page.evaluate("document.title"), "(2) aep-relay");
+    agent.text(at("soon", 3, "tool.completed").build());
+    wait_for_count(&mut page, "#questions .terminal", 1);
+    page.inspect("watch-inbox");
+    page.press("#questions .dismiss", "Dismiss");
+    page.wait("nothing waits", "document.title === 'aep-relay'");
+    page.reload();
+    page.wait_for("#missing", "The linked question has closed. Answered: Deny.");
+    assert_eq!(page.evaluate(OPEN_SESSIONS), json!([]));
+    page.visit(&format!("http://{}/?again#session=soon&question=gone", relay.address()));
+    page.wait_for("#missing", "The linked question is not here");
+    page.press_to_reload("#logout");
+    page.wait_for("#login", "requires a token");
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}
