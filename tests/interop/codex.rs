@@ -7,8 +7,8 @@ mod sign_on;
 mod team;
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::hooks::{Home, PATIENT};
+use crate::namespace::{self, assert_isolated, read_request};
 use crate::schemas::assert_valid;
 use crate::support::*;
 
@@ -61,25 +62,7 @@ fn run_in_network_namespace(name: &str) {
     if Chromium::find().is_none() {
         return;
     }
-    let isolated = |flags: &str, script: &str| {
-        let mut command = Command::new("unshare");
-        command.args([flags, "sh", "-c", &format!("ip link set lo up && {script}")]);
-        command
-    };
-    let works = |flags: &&str| isolated(flags, "true").output().is_ok_and(|output| output.status.success());
-    // Only root may create a network namespace without a user namespace.
-    let Some(flags) = ["-n", "-rn"].into_iter().find(works) else {
-        return skip("network namespaces", "install util-linux and iproute2, and run as root");
-    };
-    let mut test = isolated(flags, &format!(r#"exec "$0" --ignored --exact {name}"#));
-    let output = test.arg(std::env::current_exe().unwrap()).env("AEP_CODEX_ISOLATED", "1").output().unwrap();
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
-}
-
-fn assert_isolated() {
-    assert!(std::env::var_os("AEP_CODEX_ISOLATED").is_some(), "Codex must not run outside a network namespace");
-    assert_eq!(fs::read_to_string("/proc/net/route").unwrap().lines().skip(1).count(), 0, "there is a route out");
+    namespace::run(name);
 }
 
 #[test]
@@ -91,7 +74,7 @@ fn inside_the_network_namespace() {
 
     // The README's steps. Nothing else can use the default port in this namespace.
     let mut install = home.aep_relay(&["hook", "install", "codex", "--url=http://127.0.0.1:8787", PATIENT]);
-    assert!(install.arg("--wait=5m").output().unwrap().status.success());
+    assert!(install.args(["--wait=5m", "--wait-unattended=15s"]).output().unwrap().status.success());
     let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
     let relay = Relay::start(|options| {
         options.token(token.trim()).env("AEP_PORT", 8787);
@@ -118,9 +101,12 @@ fn inside_the_network_namespace() {
         assert_eq!(project.join("hello.txt").exists(), runs);
         // Codex also refuses the command if a hook gives no decision, but then without this message.
         assert_eq!(tool_outputs.recv().unwrap().contains("The user denied this request."), !runs);
+        // The first acknowledgement is for the page's hold.
         let expected = "session.started run.started tool.requested attention.requested control.accepted \
-                        attention.answered attention.resolved tool.completed run.finished session.ended";
-        let expected = expected.split(' ').filter(|kind| runs || *kind != "tool.completed");
+                        control.accepted attention.answered attention.resolved tool.completed run.finished \
+                        session.ended";
+        let expected =
+            expected.split(' ').map(|kind| if !runs && kind == "tool.completed" { "tool.denied" } else { kind });
         let events = expected.zip(0..).map(|(kind, seq)| {
             let event = stream.message().json();
             assert_eq!((&event["type"], &event["seq"]), (&kind.into(), &seq.into()), "{event}");
@@ -169,6 +155,8 @@ fn trusted_hooks(home: &Home) -> String {
     assert_eq!((&found["errors"], &found["warnings"]), (&json!([]), &json!([])), "{listed}");
     let hooks = found["hooks"].as_array().unwrap();
     assert_eq!(hooks.len(), 11, "Codex knows every installed hook: {listed}");
+    let statuses: Vec<&str> = hooks.iter().filter_map(|hook| hook["statusMessage"].as_str()).collect();
+    assert!(matches!(statuses[..], [status] if status.starts_with("Waiting for an answer on http")), "{listed}");
     hooks
         .iter()
         .map(|hook| format!("[hooks.state.{}]\ntrusted_hash = {}\n", hook["key"], hook["currentHash"]))
@@ -201,14 +189,4 @@ fn start_model() -> (SocketAddr, Receiver<String>) {
         }
     });
     (address, outputs)
-}
-
-fn read_request(connection: &TcpStream) -> Value {
-    let mut reader = BufReader::new(connection);
-    let head = reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty());
-    let length =
-        head.filter_map(|line| line.to_lowercase().strip_prefix("content-length:")?.trim().parse().ok()).last();
-    let mut body = vec![0; length.unwrap_or(0)];
-    reader.read_exact(&mut body).unwrap();
-    serde_json::from_slice(&body).unwrap_or_default()
 }

@@ -1,5 +1,8 @@
 //! `aep-relay hook`, run as an agent runs it: the protocol's mapping fixtures, questions, failures and installation.
 
+mod agents;
+mod backlog;
+mod holds;
 mod install;
 mod mapping;
 mod questions;
@@ -150,6 +153,18 @@ impl Setup {
     fn answer(&self, question: &Value, answer: &Value) {
         let reply = self.respond(question, answer);
         assert_eq!(reply["type"], "control.accepted", "{reply}");
+    }
+
+    /// Returns the file of unsent events, if there is one.
+    fn backlog(&self) -> Option<PathBuf> {
+        let files = fs::read_dir(self.home.0.join(".local/state/aep-relay/backlog")).ok()?;
+        files.map(|file| file.unwrap().path()).find(|path| path.extension().is_some_and(|name| name == "events"))
+    }
+
+    /// Starts a new relay on the port of one that was killed.
+    fn restart(&mut self, configure: impl FnOnce(&mut Options)) {
+        let port = self.relay.address().port();
+        self.relay = Relay::start(|options| configure(options.token(TOKEN).env("AEP_PORT", port)));
     }
 
     #[track_caller]

@@ -12,6 +12,8 @@
 mod support;
 
 mod admin;
+#[cfg(feature = "client")]
+mod agents;
 mod browser;
 mod chromium;
 mod clock;
@@ -29,6 +31,8 @@ mod firefox;
 mod hang;
 #[cfg(feature = "client")]
 mod hooks;
+#[cfg(feature = "client")]
+mod namespace;
 mod port;
 mod promtool;
 #[cfg(feature = "client")]

@@ -101,6 +101,17 @@ impl RelayLink {
         self.post("/events", events, kind)
     }
 
+    /// Publishes like [`Self::publish`], but fails if the relay is silent for `read_timeout`.
+    pub(super) fn publish_within(
+        &self,
+        events: &[u8],
+        kind: &str,
+        read_timeout: Duration,
+    ) -> Result<String, LinkError> {
+        let body = Some((kind, events));
+        self.text(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/events") })?)
+    }
+
     /// Sends a `POST` with the media type `kind` and returns the response body.
     pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
         let (body, read_timeout) = (Some((kind, body)), DEFAULT_TIMEOUT * 6);

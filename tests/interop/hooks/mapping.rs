@@ -16,7 +16,7 @@ pub(super) fn shared_file(name: &str) -> Option<String> {
 }
 
 /// Returns an event's payload without the member that depends on the time.
-fn payload(event: &Value) -> Value {
+pub(super) fn payload(event: &Value) -> Value {
     let mut data = event["data"].clone();
     assert_eq!(data.as_object_mut().unwrap().remove("expires_at").is_some(), event["type"] == "attention.requested");
     data

@@ -143,11 +143,9 @@ fn a_question_stays_answerable_when_the_relay_crashes_and_restarts() {
     let (waiting, question) = setup.ask(&permission("ls"), &[]);
     // The listener must have had the relay's confirmation, which a rejected answer proves.
     assert_eq!(setup.respond(&question, &json!({}))["type"], "control.rejected");
-    let port = setup.relay.address().port();
+    wait_until("the relay has confirmed the rejection", || setup.backlog().is_none());
     setup.relay.kill();
-    setup.relay = Relay::start(|options| {
-        options.token(TOKEN).env("AEP_PORT", port);
-    });
+    setup.restart(|_| {});
     wait_until("the question is published again", || setup.events() == [question.clone()]);
     setup.answer(&question, &json!({"option": "allow"}));
     assert_eq!(waiting.output()["decision"]["behavior"], "allow");
@@ -193,5 +191,24 @@ fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
     }
     let all = Value::from(setup.events()).to_string();
     assert!(!all.contains("hunter2") && !all.contains("Tm90QVJl"), "{all}");
+    setup.assert_schemas();
+}
+
+#[test]
+fn a_denial_ends_the_call_that_the_question_was_about() {
+    let setup = Setup::new("codex");
+    for (id, command) in [("first", "make"), ("second", "make clean")] {
+        let call = json!({"tool_name": "Bash", "tool_use_id": id, "tool_input": {"command": command}});
+        setup.run(&hook("PreToolUse", call), &[]);
+    }
+    let mut request = permission("make");
+    request["tool_input"]["description"] = "Build?".into();
+    let (waiting, question) = setup.ask(&request, &[]);
+    setup.answer(&question, &json!({"option": "deny"}));
+    assert_eq!(waiting.output()["decision"]["behavior"], "deny");
+    let events = setup.events();
+    let (requested, denied) = (&events[0], events.last().unwrap());
+    assert_eq!((&question["cause"], &denied["cause"]), (&requested["id"], &requested["id"]));
+    assert_eq!((&denied["type"], &denied["data"]["tool"]), (&"tool.denied".into(), &requested["data"]["tool"]));
     setup.assert_schemas();
 }

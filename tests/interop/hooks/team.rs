@@ -5,7 +5,7 @@ use std::process::Output;
 use super::*;
 
 /// Starts a relay with one scoped token, `team-secret`, that has these grants.
-fn team_setup(agent: &'static str, grants: &str) -> Setup {
+pub(super) fn team_setup(agent: &'static str, grants: &str) -> Setup {
     let files = Home::new();
     fs::write(files.0.join("team.token"), "team-secret").unwrap();
     let config = format!("[[auth.token]]\nname = 'team'\nfile = '{}/team.token'\n{grants}\n", files.0.display());

@@ -16,6 +16,7 @@ pub(super) struct ValidAnswer {
     pub(super) applied: String,
     /// What `attention.answered` reveals at the question's capture level.
     pub(super) recorded: String,
+    pub(super) is_denial: bool,
 }
 
 /// Validates an answer against the payload of its question. The error is the reason to reject it, and quotes nothing
@@ -63,7 +64,11 @@ fn permission(option: Option<String>, text: Option<String>, filter: ContentFilte
         json(answer)
     };
     let shown = reason.as_deref().and_then(|reason| filter.text(reason));
-    Ok(ValidAnswer { applied: write(reason.as_deref()), recorded: write(shown.as_deref()) })
+    Ok(ValidAnswer {
+        applied: write(reason.as_deref()),
+        recorded: write(shown.as_deref()),
+        is_denial: option == "deny",
+    })
 }
 
 fn form_values(fields: &[FormField], values: Value<'_>, filter: ContentFilter<'_>) -> Result<ValidAnswer, String> {
@@ -102,7 +107,7 @@ fn form_values(fields: &[FormField], values: Value<'_>, filter: ContentFilter<'_
         }
     }
     let [applied, recorded] = [applied, recorded].map(|values| format!(r#"{{"values":{}}}"#, json(values)));
-    Ok(ValidAnswer { applied, recorded })
+    Ok(ValidAnswer { applied, recorded, is_denial: false })
 }
 
 fn is_choice(field: &FormField, value: Value<'_>) -> bool {

@@ -22,6 +22,8 @@ pub(super) struct ContentPolicy {
     events: Capture,
     questions: Capture,
     redactor: Redactor,
+    /// The relay's token. It is masked even at `full`, so that it never reaches the backlog's file.
+    token: Option<String>,
 }
 
 impl ContentPolicy {
@@ -30,22 +32,24 @@ impl ContentPolicy {
         let token = config.token.as_ref().and_then(|token| Some(token.authorization().split_once(' ')?.1.to_owned()));
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
         let mut secrets: Vec<String> = named.filter(|value| !value.is_empty()).collect();
-        secrets.extend(token.filter(|token| token.len() >= TOKEN_BYTES_MIN));
+        let token = token.filter(|token| token.len() >= TOKEN_BYTES_MIN);
+        secrets.extend(token.clone());
         let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
         Self {
             events: level.unwrap_or(Capture::Metadata),
             questions: level.unwrap_or(Capture::Redacted),
             redactor: Redactor { secrets, home, keeps_pii: command.keeps_pii },
+            token,
         }
     }
 
     /// Returns the filter for events other than questions and their answers.
     pub(super) fn events(&self) -> ContentFilter<'_> {
-        ContentFilter { level: self.events, redactor: &self.redactor }
+        ContentFilter { level: self.events, policy: self }
     }
 
     pub(super) fn questions(&self) -> ContentFilter<'_> {
-        ContentFilter { level: self.questions, redactor: &self.redactor }
+        ContentFilter { level: self.questions, policy: self }
     }
 }
 
@@ -53,7 +57,7 @@ impl ContentPolicy {
 #[derive(Clone, Copy)]
 pub(super) struct ContentFilter<'a> {
     pub(super) level: Capture,
-    redactor: &'a Redactor,
+    policy: &'a ContentPolicy,
 }
 
 impl ContentFilter<'_> {
@@ -68,8 +72,11 @@ impl ContentFilter<'_> {
         let read = &text[..text.floor_char_boundary(bytes_max + STRING_BYTES_MAX)];
         let mut shown = match self.level {
             Capture::None | Capture::Metadata => return None,
-            Capture::Redacted => self.redactor.redact(read, kind, bytes_max),
-            Capture::Full => RedactedText { text: read.to_owned(), is_doubtful: false },
+            Capture::Redacted => self.policy.redactor.redact(read, kind, bytes_max),
+            Capture::Full => {
+                let masked = self.policy.token.as_ref().map(|token| read.replace(token, SECRET));
+                RedactedText { text: masked.unwrap_or_else(|| read.to_owned()), is_doubtful: false }
+            }
         };
         if text.len().max(shown.text.len()) > bytes_max {
             shown.text.truncate(shown.text.floor_char_boundary(bytes_max));

@@ -4,13 +4,14 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{self, Path, PathBuf};
+use std::time::Duration;
 use std::{env, process};
 
 use uuid::Uuid;
 
 use super::probe::{self, TokenVerdict};
 use super::settings::AgentSettings;
-use super::{HookResult, user_directory};
+use super::{HookResult, agents, user_directory};
 use crate::base::text;
 use crate::commands::client::notice;
 use crate::commands::terminal::printable;
@@ -21,33 +22,8 @@ use crate::wire::json::quoted;
 
 /// A larger settings file is refused.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// Seconds that the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
-const MARGIN_SECONDS: u64 = 5;
-
-const COMMON_HOOKS: [&str; 10] = [
-    "SessionStart",
-    "UserPromptSubmit",
-    "PreToolUse",
-    "PermissionRequest",
-    "PostToolUse",
-    "SubagentStart",
-    "SubagentStop",
-    "PostCompact",
-    "Stop",
-    "SessionEnd",
-];
-const CODEX_HOOKS: &[&str] = &["Interrupt"];
-const CLAUDE_CODE_HOOKS: &[&str] = &[
-    "PostToolUseFailure",
-    "PermissionDenied",
-    "StopFailure",
-    "Notification",
-    "Elicitation",
-    "ElicitationResult",
-    "TaskCreated",
-    "TaskCompleted",
-    "TeammateIdle",
-];
+/// What the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Adds the hooks, whose command gets `flags`, and prints the next steps.
 pub(super) fn install(command: &HookCommand, flags: &[String], config: &Config) -> HookResult<()> {
@@ -62,34 +38,32 @@ pub(super) fn install(command: &HookCommand, flags: &[String], config: &Config) 
     let line = String::from_utf8(quoted(&line))?;
     let is_accepted = !command.skips_check && check_token(command, config, &token)?;
 
-    let own_hooks = if command.agent == CodingAgent::Codex { CODEX_HOOKS } else { CLAUDE_CODE_HOOKS };
+    let url = &command.url;
+    let page = if url.socket().is_some() { "the relay's watch page".to_owned() } else { url.join("/") };
+    let timeout = agents::timeout_setting(command.agent, command.wait + command.timeout * 2 + TIMEOUT_MARGIN);
+    // The agent shows this message while the hook runs.
+    let status = String::from_utf8(quoted(&format!("Waiting for an answer on {page}")))?;
+    let waiting = format!(r#", "timeout": {timeout}, "statusMessage": {status}"#);
     let (path, is_changed) = edit(command, |settings| {
-        for hook in COMMON_HOOKS.iter().chain(own_hooks) {
-            let seconds = (command.wait + command.timeout * 2).as_secs() + MARGIN_SECONDS;
-            let waits = matches!(*hook, "PermissionRequest" | "Elicitation");
-            let timeout = if waits { format!(r#", "timeout": {seconds}"#) } else { String::new() };
-            settings.set(hook, &format!(r#"{{ "type": "command", "command": {line}{timeout} }}"#))?;
+        for hook in agents::installed_hooks(command.agent) {
+            let more = if matches!(hook, "PermissionRequest" | "Elicitation") { waiting.as_str() } else { "" };
+            settings.set(hook, &format!(r#"{{ "type": "command", "command": {line}{more} }}"#))?;
         }
         token.write()
     })?;
 
-    let url = &command.url;
     let start = if url.to_string() == RelayUrl::DEFAULT {
         format!("Start the relay, unless it is running:  aep-relay --token-file {token_path}")
     } else {
         format!("Run this again when the relay at {url} is ready, to check the token in {token_path}.")
     };
-    let trust = match command.agent {
-        CodingAgent::Codex => "Start codex, and trust the hooks when it asks. Until then, `codex exec` skips them.",
-        CodingAgent::ClaudeCode => "Start a new claude session. Its /hooks command lists the hooks.",
-    };
-    let page = if url.socket().is_some() { "the relay's watch page".to_owned() } else { url.join("/") };
     let open = if command.session_prefix.is_empty() {
         format!("Open {page} and enter the token (cat {token_path}).")
     } else {
         format!("Open {page} and sign in, or enter a token that may read these sessions.")
     };
-    let steps = (!is_accepted).then_some(start).into_iter().chain([open, trust.to_owned()]);
+    let steps =
+        (!is_accepted).then_some(start).into_iter().chain([open, agents::start_advice(command.agent).to_owned()]);
     let mut lines =
         vec![format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display())];
     lines.extend(is_accepted.then(|| format!("The relay at {url} lets the token publish.")));
@@ -141,11 +115,7 @@ fn edit(
     command: &HookCommand,
     change: impl FnOnce(&mut AgentSettings<'_>) -> Result<(), String>,
 ) -> HookResult<(PathBuf, bool)> {
-    let path = match (&command.settings, command.agent) {
-        (Some(path), _) => path.clone(),
-        (None, CodingAgent::ClaudeCode) => user_directory("CLAUDE_CONFIG_DIR", ".claude")?.join("settings.json"),
-        (None, CodingAgent::Codex) => user_directory("CODEX_HOME", ".codex")?.join("hooks.json"),
-    };
+    let path = command.settings.clone().map_or_else(|| agents::settings_path(command.agent), Ok)?;
     let failed = |reason: String| format!("cannot edit {}: {reason}; the file is unchanged", path.display());
     let text = match read_settings(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),

@@ -3,21 +3,21 @@
 //! Several hooks of a session can wait at once, but a relay refuses commands for a session that two connections claim.
 //! So the first hook with a question starts one listener, which runs until no question is open. Hooks queue questions
 //! and the listener exits only under the session's lock, so a question is never left without a listener.
+//!
+//! With `--wait-unattended`, a question ends early unless a client *holds* it. A hold is an answer command with the
+//! attribute `"hold":true`, so it arrives only from a client whose grants and route would also carry an answer.
 
 use std::collections::{HashMap, VecDeque};
-use std::env;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::content::ContentPolicy;
 use super::mapping::{DraftEvent, json, text_of};
-use super::session::{LockedSession, QuestionEnd, QuestionStage, SessionFiles, now_ms};
-use super::{HookResult, POLL_INTERVAL, answer};
+use super::session::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles, now_ms};
+use super::{HookResult, POLL_INTERVAL, answer, watchdog};
 use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
@@ -35,13 +35,9 @@ const WATCH_ONLY: &str = "the relay has no token, so it accepts no answers; star
 /// Starts the session's listener unless it is running. The caller holds the session's lock.
 pub(super) fn start(files: &SessionFiles, session: &str) -> HookResult<()> {
     let Some(lock) = files.lock_listener()? else { return Ok(()) };
-    let mut listener = Command::new(env::current_exe()?);
-    listener.args(env::args_os().skip(1)).arg(format!("--listen-for={session}"));
-    // The listener inherits its lock as standard input. It must not hold the pipes that the agent reads to their end,
-    // and must survive when the agent kills this hook's process group.
-    listener.stdin(lock).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-    listener.spawn().map_err(|error| format!("cannot start the process that receives answers: {error}"))?;
-    Ok(())
+    // The listener inherits its lock as standard input.
+    let started = watchdog::start_in_background(&format!("--listen-for={session}"), lock.into());
+    Ok(started.map_err(|error| format!("cannot start the process that receives answers: {error}"))?)
 }
 
 /// Serves the session's questions until none is open.
@@ -58,9 +54,13 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         lost: None,
     };
     let mut session = loop {
-        let error = match listener.serve() {
-            Ok(session) => break session,
-            Err(error) => error,
+        let Err(error) = listener.serve() else {
+            let session = files.lock(false)?;
+            if is_idle(&session) {
+                break session;
+            }
+            // A hook has asked while the connection was closing.
+            continue;
         };
         let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_temporary());
         let lost = *listener.lost.get_or_insert_with(Instant::now);
@@ -71,7 +71,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             open.stage == QuestionStage::Queued || (open.awaits_answer() && (is_over || !files.is_waiting(&open.id)))
         });
         for id in failed.map(|open| open.id.clone()).collect::<Vec<_>>() {
-            session.close_question(&id, &QuestionEnd::Dismissed(&error.to_string()));
+            session.close_question(&id, &QuestionEnd::Unreachable(&error.to_string()));
         }
         if is_idle(&session) {
             break session;
@@ -99,13 +99,21 @@ fn is_idle(session: &LockedSession<'_>) -> bool {
     !session.questions().iter().any(|open| open.awaits_answer())
 }
 
+/// A question that this listener has published.
+struct ServedQuestion {
+    event: String,
+    payload: String,
+    /// When the question ends unless a client holds it.
+    hold_deadline: Option<Instant>,
+}
+
 struct AnswerListener<'a> {
     command: &'a HookCommand,
     files: &'a SessionFiles,
     link: RelayLink,
     policy: ContentPolicy,
-    /// The event and the payload of each published question, by id.
-    questions: HashMap<String, (String, String)>,
+    /// The published questions by id.
+    questions: HashMap<String, ServedQuestion>,
     /// Commands that have been received but not handled.
     commands: VecDeque<String>,
     /// The source and id of recent commands, each with its acknowledgement.
@@ -114,38 +122,67 @@ struct AnswerListener<'a> {
     lost: Option<Instant>,
 }
 
-impl<'a> AnswerListener<'a> {
-    /// Connects and serves until no question is open. Returns the session still locked, with the connection closed.
-    fn serve(&mut self) -> HookResult<LockedSession<'a>> {
+impl AnswerListener<'_> {
+    /// Connects, serves until no question is open, and closes the connection.
+    fn serve(&mut self) -> HookResult<()> {
         let mut socket = self.link.socket_with(&hello(self.command.agent, &self.files.key))?;
         let accepts_answers = self.accepts_answers();
         // Publishing the questions again claims the session, and restores them if the relay has lost them.
         let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
         repeated.sort();
+        self.publish_changes(&mut socket, accepts_answers, &repeated)?;
         loop {
-            let mut session = self.files.lock(false)?;
-            let open = repeated.drain(..).filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
-            let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(&id)?.0.clone())).collect();
-            let queued = self.update_questions(&mut session, accepts_answers);
-            while let Some(command) = self.commands.pop_front() {
-                events.extend(self.handle(&mut session, &command));
-            }
-            events.extend(session.save()?);
-            if let Err(error) = self.send(&mut socket, &events) {
-                queued.iter().for_each(|id| session.close_question(id, &QuestionEnd::Dismissed(&error.to_string())));
-                session.save()?;
-                return Err(error.into());
-            }
-            self.lost = None;
-            if is_idle(&session) && self.commands.is_empty() {
-                socket.close(self.command.timeout);
-                return Ok(session);
-            }
+            let session = self.files.lock(false)?;
+            let mut open = session.questions().iter().filter(|open| open.awaits_answer());
+            let has_changes = open.any(|open| open.stage == QuestionStage::Queued || self.end_of(open).is_some());
+            let is_idle = is_idle(&session);
             drop(session);
-            if let Some(message) = socket.receive_until(Instant::now() + POLL_INTERVAL)? {
+            if has_changes || !self.commands.is_empty() {
+                self.publish_changes(&mut socket, accepts_answers, &[])?;
+            } else if is_idle {
+                socket.close(self.command.timeout);
+                return Ok(());
+            } else if let Some(message) = socket.receive_until(Instant::now() + POLL_INTERVAL)? {
                 self.receive(&message)?;
             }
         }
+    }
+
+    /// Updates the questions and handles the commands. Publishes the backlog, the `repeated` questions that are still
+    /// open, and the new events. Only the backlog is posted, because the others must claim the session.
+    fn publish_changes(
+        &mut self,
+        socket: &mut RelaySocket,
+        accepts_answers: bool,
+        repeated: &[String],
+    ) -> HookResult<()> {
+        let (files, timeout) = (self.files, self.command.timeout);
+        let sender = files.backlog().sender_within(timeout)?;
+        let mut session = files.lock(false)?;
+        // Questions must work without a usable backlog. The hooks report what is wrong with it.
+        let earlier = files.backlog().events().unwrap_or_default();
+        let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
+        let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(id)?.event.clone())).collect();
+        let published = self.update_questions(&mut session, accepts_answers);
+        while let Some(command) = self.commands.pop_front() {
+            events.extend(self.handle(&mut session, &command));
+        }
+        let new = session.save()?.events;
+        drop(session);
+        events.extend_from_slice(&new);
+        let sent = sender.send(&self.link, &earlier, timeout).and_then(|()| Ok(self.send(socket, &events)?));
+        if let Err(error) = sent {
+            let mut session = files.lock(false)?;
+            published.iter().for_each(|id| session.close_question(id, &QuestionEnd::Unreachable(&error.to_string())));
+            session.save()?;
+            return Err(error);
+        }
+        self.lost = None;
+        for (_, question) in self.questions.iter_mut().filter(|(id, _)| published.contains(id)) {
+            question.hold_deadline = self.command.unattended_wait.map(|wait| Instant::now() + wait);
+        }
+        let _sent_again_later = files.backlog().remove(&new);
+        Ok(())
     }
 
     /// Returns false if the relay has no token, which disables commands. Such a relay shows its state to anyone.
@@ -156,30 +193,47 @@ impl<'a> AnswerListener<'a> {
         control.is_none_or(|control| control.kind != Kind::False)
     }
 
-    /// Closes questions that have expired or lost their hook. Publishes queued ones, and returns their ids.
+    /// Returns why a question that awaits an answer must be closed, if it must.
+    fn end_of(&self, open: &OpenQuestion) -> Option<QuestionEnd<'static>> {
+        const STOPPED: &str = "the process that receives answers has stopped";
+        if open.stage == QuestionStage::Queued {
+            return (!self.files.is_waiting(&open.id)).then_some(QuestionEnd::Unreachable("the relay was too slow"));
+        }
+        match self.questions.get(&open.id) {
+            _ if now_ms() >= open.expires_ms => Some(QuestionEnd::TimedOut),
+            Some(served) if self.files.is_waiting(&open.id) => {
+                // One of the waiting commands may be the hold.
+                let is_late = served.hold_deadline.is_some_and(|deadline| Instant::now() >= deadline);
+                (is_late && self.commands.is_empty()).then_some(QuestionEnd::Unattended)
+            }
+            _ => Some(QuestionEnd::Dismissed(STOPPED)),
+        }
+    }
+
+    /// Closes the questions that are over. Publishes queued ones, and returns their ids.
     fn update_questions(&mut self, session: &mut LockedSession<'_>, accepts_answers: bool) -> Vec<String> {
         let open = session.questions().iter().filter(|open| open.awaits_answer());
-        let open: Vec<_> = open.map(|open| (open.id.clone(), open.stage, open.expires_ms)).collect();
+        let open: Vec<_> = open.map(|open| (open.id.clone(), open.stage, self.end_of(open))).collect();
         self.questions.retain(|id, _| open.iter().any(|(open, ..)| open == id));
-        let mut queued = Vec::new();
-        for (id, stage, expires_ms) in open {
+        let mut published = Vec::new();
+        for (id, stage, end) in open {
             let is_queued = stage == QuestionStage::Queued;
-            if !is_queued && now_ms() >= expires_ms {
-                session.close_question(&id, &QuestionEnd::TimedOut);
-            } else if !self.files.is_waiting(&id) || !(is_queued || self.questions.contains_key(&id)) {
-                session.close_question(&id, &QuestionEnd::Dismissed("the process that receives answers has stopped"));
+            if let Some(end) = end {
+                session.close_question(&id, &end);
             } else if is_queued && accepts_answers {
-                let event = session.publish_question(&id, QuestionStage::Published);
-                self.questions.extend(event.map(|event| (id.clone(), event)));
-                queued.push(id);
+                let needs_hold = self.command.unattended_wait.is_some();
+                if let Some((event, payload)) = session.publish_question(&id, QuestionStage::Published, needs_hold) {
+                    self.questions.insert(id.clone(), ServedQuestion { event, payload, hold_deadline: None });
+                }
+                published.push(id);
             } else if is_queued {
-                session.publish_question(&id, QuestionStage::InTerminal);
+                session.publish_question(&id, QuestionStage::InTerminal, false);
                 if let Some(open) = session.question_mut(&id) {
                     WATCH_ONLY.clone_into(&mut open.reason);
                 }
             }
         }
-        queued
+        published
     }
 
     /// Accepts or rejects a command. For a retried command, returns the earlier acknowledgement instead.
@@ -199,30 +253,41 @@ impl<'a> AnswerListener<'a> {
         let kind = if verdict.is_ok() { "control.accepted" } else { "control.rejected" };
         let (_, ack) =
             session.emit(&DraftEvent { cause: Some(key[1].clone()), ..DraftEvent::new(kind, filter, json(data)) });
-        if let Ok((id, answer)) = verdict {
-            session.close_question(&id, &QuestionEnd::Answered(&answer.recorded, Some(&key[1])));
-            session.question_mut(&id)?.answer = Some(answer.applied);
+        match verdict {
+            Ok((id, Some(answer))) => {
+                session.close_question(&id, &QuestionEnd::Answered(&answer.recorded, Some(&key[1])));
+                if answer.is_denial {
+                    session.deny_call(&id, self.policy.events());
+                }
+                session.question_mut(&id)?.answer = Some(answer.applied);
+            }
+            Ok((id, None)) => self.questions.get_mut(&id)?.hold_deadline = None,
+            Err(_) => {}
         }
         self.acks.push_front((key, ack));
         self.acks.truncate(ACKS_MAX);
         None
     }
 
-    /// Returns the id of the question that a command answers, and the answer.
+    /// Returns the id of the question that a command is about, and the answer. A hold has no answer, whatever
+    /// its payload says, so that a grant can allow holds alone.
     fn validate(
         &self,
         session: &LockedSession<'_>,
         command: Value<'_>,
-    ) -> Result<(String, answer::ValidAnswer), String> {
+    ) -> Result<(String, Option<answer::ValidAnswer>), String> {
         let id = text_of(command, "subject").or_else(|| text_of(command, "cause")).unwrap_or_default();
         let is_open = session.question(&id).is_some_and(|open| open.stage == QuestionStage::Published);
-        let (_, question) = self
+        let question = self
             .questions
             .get(&id)
             .filter(|_| is_open)
             .ok_or("the agent is not waiting for this answer; set subject to the id of an open question")?;
+        if command.member("hold").is_some_and(|hold| hold.kind == Kind::True) {
+            return Ok((id, None));
+        }
         let given = command.member("data").and_then(|data| data.member("answer")).ok_or("data.answer is missing")?;
-        Ok((id, answer::validate(question, given, self.policy.questions())?))
+        Ok((id, Some(answer::validate(&question.payload, given, self.policy.questions())?)))
     }
 
     /// Publishes events, and waits until the relay has buffered them.

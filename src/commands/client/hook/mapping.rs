@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::content::{ContentFilter, ContentPolicy, digest};
-use super::origin;
 use super::redaction::TextKind;
+use super::{agents, origin};
 use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::event::Capture;
@@ -16,10 +16,13 @@ const NAME_BYTES_MAX: usize = 256;
 /// The JSON object that an agent passes to a hook.
 pub(super) struct HookInput<'a> {
     pub(super) agent: CodingAgent,
+    /// The hook's [common name](agents::common_name).
     pub(super) name: String,
     /// The session's name on the relay: the prefix and the agent's session id.
     pub(super) session: String,
     has_prefix: bool,
+    /// The digest of a tool's command, or else of its arguments. It links the hooks of a call that carry no call id.
+    pub(super) call_digest: Option<String>,
     pub(super) root: Value<'a>,
 }
 
@@ -30,7 +33,12 @@ impl<'a> HookInput<'a> {
         };
         let (name, prefix) = (required("hook_event_name")?, &command.session_prefix);
         let session = format!("{prefix}{}", required("session_id")?);
-        Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), root })
+        let name = agents::common_name(command.agent, &name, root).to_owned();
+        // Codex adds a description to the arguments when it asks, and Gemini CLI's question has only the command.
+        let arguments = root.present("tool_input").or_else(|| root.present("details"));
+        let arguments = arguments.filter(|_| !name.starts_with("Post") || root.present("tool_use_id").is_none());
+        let call_digest = arguments.map(|arguments| digest(arguments.present("command").unwrap_or(arguments)));
+        Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), call_digest, root })
     }
 
     /// Returns a member that holds free text.
@@ -40,16 +48,25 @@ impl<'a> HookInput<'a> {
 
     /// Returns a member that holds an identifier.
     pub(super) fn word(&self, name: &str) -> Option<String> {
-        self.text(name).map(|word| word[..word.floor_char_boundary(NAME_BYTES_MAX)].to_owned())
+        word_of(self.root, name)
     }
 
-    /// Returns a member only if it is a machine token such as `rate_limit`, which is safe at any capture level.
     fn token(&self, name: &str) -> Option<String> {
-        self.word(name).filter(|word| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte)))
+        token_of(self.root, name)
     }
 
     pub(super) fn tool(&self) -> String {
         self.word("tool_name").unwrap_or_else(|| "unknown".to_owned())
+    }
+
+    /// Returns the agent's id for the current turn, if the hook has one.
+    pub(super) fn turn(&self) -> Option<String> {
+        self.word(if self.agent == CodingAgent::QwenCode { "prompt_id" } else { "turn_id" })
+    }
+
+    /// Returns whether the hook says that the agent waits for the next prompt.
+    pub(super) fn is_idle_notice(&self) -> bool {
+        self.name == "Notification" && self.word("notification_type").as_deref() == Some("idle_prompt")
     }
 
     /// Returns the id of the subagent that caused the hook, or "" for the main agent.
@@ -79,6 +96,15 @@ pub(super) fn text_of(object: Value<'_>, name: &str) -> Option<String> {
     object.member(name).map(|value| attribute_text(value).into_owned()).filter(|text| !text.is_empty())
 }
 
+fn word_of(object: Value<'_>, name: &str) -> Option<String> {
+    text_of(object, name).map(|word| word[..word.floor_char_boundary(NAME_BYTES_MAX)].to_owned())
+}
+
+/// Returns a member only if it is a machine token such as `rate_limit`, which is safe at any capture level.
+fn token_of(object: Value<'_>, name: &str) -> Option<String> {
+    word_of(object, name).filter(|word| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte)))
+}
+
 /// Completes an object and returns its JSON.
 pub(super) fn json(object: ObjectWriter) -> String {
     String::from_utf8_lossy(&object.finish()).into_owned()
@@ -105,14 +131,26 @@ impl DraftEvent {
 /// Returns the event for a hook that asks no question, or `None` if the hook has no event.
 pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<DraftEvent> {
     let mut data = PayloadWriter { input, filter: policy.events(), data: ObjectWriter::default(), subject: None };
+    let (is_qwen, is_gemini) = (input.agent == CodingAgent::QwenCode, input.agent == CodingAgent::GeminiCli);
     let vendor_type;
     let kind = match input.name.as_str() {
         // Compaction is reported once, when it is complete. An elicitation's result only closes its question.
         "PreCompact" | "ElicitationResult" => return None,
+        // Qwen Code reports a task once more after it has saved it.
+        "TaskCreated" | "TaskCompleted" if is_qwen && input.word("phase").as_deref() == Some("validation") => {
+            return None;
+        }
+        // Qwen Code's `PermissionRequest` has already reported this question.
+        "Notification" if is_qwen && input.word("notification_type").as_deref() == Some("permission_prompt") => {
+            return None;
+        }
         "SessionStart" => {
             data.data.raw("client", format!(r#"{{"name":"{}"}}"#, input.agent.name()).as_bytes());
             data.token("trigger", "source");
             data.data.optional("gen_ai.request.model", input.word("model").as_deref());
+            if is_qwen {
+                data.token("permission_mode", "permission_mode");
+            }
             data.text("cwd", "cwd");
             data.label();
             "session.started"
@@ -127,13 +165,19 @@ pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Dra
             "run.started"
         }
         "Stop" => {
-            data.text("summary", "last_assistant_message");
+            data.text("summary", if is_gemini { "prompt_response" } else { "last_assistant_message" });
+            if is_qwen {
+                data.count("gen_ai.usage.input_tokens", "input_tokens");
+            }
             "run.finished"
         }
         "StopFailure" => {
             let reason = input.token("error").unwrap_or_else(|| "error".to_owned());
             data.data.string("reason", &reason);
-            data.error(&reason, &["error_details", "last_assistant_message"]);
+            let message = data.filtered("error_details").or_else(|| data.filtered("last_assistant_message"));
+            if !is_qwen || message.is_some() {
+                data.error(&reason, message.as_deref());
+            }
             "run.failed"
         }
         "Interrupt" => {
@@ -150,10 +194,20 @@ pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Dra
             data.value("result", "tool_response", TextKind::Prose);
             "tool.completed"
         }
+        "PostToolUseFailure" if is_gemini => {
+            data.tool();
+            let error = input.root.member("tool_response").and_then(|response| response.member("error"));
+            let kind = error.and_then(|error| token_of(error, "type"));
+            let message = error.and_then(|error| data.filter.text(&text_of(error, "message")?));
+            data.error(kind.as_deref().unwrap_or("tool_error"), message.as_deref());
+            "tool.failed"
+        }
         "PostToolUseFailure" => {
             data.tool();
             let is_interrupt = input.root.member("is_interrupt").is_some_and(|flag| flag.kind == Kind::True);
-            data.error(if is_interrupt { "interrupted" } else { "tool_error" }, &["error"]);
+            let interrupt = if is_qwen { "interrupt" } else { "interrupted" };
+            let message = data.filtered("error");
+            data.error(if is_interrupt { interrupt } else { "tool_error" }, message.as_deref());
             "tool.failed"
         }
         "PermissionDenied" => {
@@ -176,13 +230,20 @@ pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Dra
             if input.name == "TaskCreated" { "progress.task.planned" } else { "progress.task.completed" }
         }
         "Notification" => {
-            data.token("phase", "notification_type");
+            if is_qwen || is_gemini {
+                data.subject = input.token("notification_type");
+            } else {
+                data.token("phase", "notification_type");
+            }
             data.text("message", "message");
             "progress.status"
         }
         // `agent.idle` has no session, so a token that is limited to a prefix may not publish it.
         "TeammateIdle" if !input.has_prefix => "agent.idle",
         name => {
+            if let Some(request) = input.root.member("llm_request").filter(|_| is_gemini) {
+                data.data.optional("model", word_of(request, "model").as_deref());
+            }
             vendor_type = format!("x.{}.session.{}", input.agent.name(), snake_case(name));
             &vendor_type
         }
@@ -237,25 +298,33 @@ impl PayloadWriter<'_> {
         tool.optional("call_id", self.input.word("tool_use_id").as_deref());
         self.data.raw("tool", &tool.finish());
         self.subject = Some(self.input.tool());
-        let duration = self.input.root.member("duration_ms").and_then(|value| integer(value.text));
-        if let Some(duration) = duration.and_then(|duration| u64::try_from(duration).ok()) {
-            self.data.number("duration_ms", duration);
+        self.count("duration_ms", "duration_ms");
+    }
+
+    fn count(&mut self, field: &str, member: &str) {
+        let count = self.input.root.member(member).and_then(|value| integer(value.text));
+        if let Some(count) = count.and_then(|count| u64::try_from(count).ok()) {
+            self.data.number(field, count);
         }
     }
 
-    /// Writes `error`, with the first of `members` that is present as its message.
-    fn error(&mut self, kind: &str, members: &[&str]) {
+    fn error(&mut self, kind: &str, message: Option<&str>) {
         let mut error = ObjectWriter::default();
         error.string("type", kind);
-        error.optional("message", members.iter().find_map(|member| self.filtered(member)).as_deref());
+        error.optional("message", message);
         self.data.raw("error", &error.finish());
     }
 
     fn task(&mut self) {
-        self.subject = self.input.word("task_id");
+        let is_qwen = self.input.agent == CodingAgent::QwenCode;
+        self.subject = self.input.word(if is_qwen { "todo_id" } else { "task_id" });
+        let title = self.filtered(if is_qwen { "todo_content" } else { "task_subject" });
+        if is_qwen && title.is_none() {
+            return;
+        }
         let mut task = ObjectWriter::default();
         task.optional("id", self.subject.as_deref());
-        task.optional("title", self.filtered("task_subject").as_deref());
+        task.optional("title", title.as_deref());
         self.data.raw("task", &task.finish());
     }
 }

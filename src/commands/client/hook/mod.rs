@@ -2,13 +2,19 @@
 //!
 //! The agent starts one process per hook, so the processes of a session share a locked file (`session.rs`).
 //! `mapping.rs` and `question.rs` turn a hook into an event; `content.rs` and `redaction.rs` decide what it reveals.
-//! A relay routes a session's commands to one connection only, so one background process (`listener.rs`) receives the
-//! answers for all waiting hooks. `install.rs` edits the agent's settings, after `probe.rs` has tried the token.
+//! Events wait in `backlog.rs` until the relay has them. A relay routes a session's commands to one connection only, so
+//! one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the agent's
+//! settings, after `probe.rs` has tried the token. `agents.rs` holds what differs between agents.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
+//! Locks are taken in this order: the backlog's sender, the session, the backlog's file. Only the first is held during
+//! a request, so a relay that hangs cannot keep a hook from storing its event.
 
+mod agents;
 mod answer;
+mod backlog;
 mod content;
+mod files;
 mod install;
 mod listener;
 mod mapping;
@@ -18,24 +24,27 @@ mod question;
 mod redaction;
 mod session;
 mod settings;
+mod watchdog;
 
 use std::error::Error;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
-use std::{env, panic, process, thread};
+use std::{env, panic, thread};
 
 use super::link::RelayLink;
 use super::notice;
 use super::show::format_duration;
 use crate::base::text;
+use crate::commands::http::DEFAULT_TIMEOUT;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
+use backlog::EventBacklog;
 use content::ContentPolicy;
 use mapping::HookInput;
 use question::AgentQuestion;
-use session::{LockedSession, OpenQuestion, QuestionStage, SessionFiles};
+use session::{OpenQuestion, QuestionStage, SavedEvents, SessionFiles};
+use watchdog::{HookWatchdog, give_up};
 
 /// A larger input is not published.
 const INPUT_BYTES_MAX: u64 = 128 << 20;
@@ -55,6 +64,10 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
         HookAction::Install(flags) => install::install(command, flags, config)?,
         HookAction::Uninstall => install::uninstall(command)?,
         HookAction::Listen(session) => listener::run(command, config, session)?,
+        HookAction::SendBacklog => {
+            let link = RelayLink::configured(&command.url, config);
+            EventBacklog::new(command)?.drain(&link, DEFAULT_TIMEOUT.max(command.timeout))?;
+        }
         HookAction::Publish => {
             panic::set_hook(Box::new(|panic| give_up(&format!("internal error: {panic}"))));
             if let Err(error) = publish(command, config) {
@@ -65,42 +78,11 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
     Ok(0)
 }
 
-/// Explains a failure and exits with the status that lets the agent continue.
-fn give_up(reason: &str) -> ! {
-    notice(&format!("hook: {reason}"));
-    process::exit(0)
-}
-
-/// A thread that ends the process when its time is up, whatever the process is blocked on.
-struct HookWatchdog(Sender<(Duration, String)>);
-
-impl HookWatchdog {
-    fn start(time: Duration, reason: String) -> io::Result<Self> {
-        let (sender, limits) = mpsc::channel();
-        thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
-            let mut limit = (time, reason);
-            loop {
-                match limits.recv_timeout(limit.0) {
-                    Ok(next) => limit = next,
-                    Err(RecvTimeoutError::Timeout) => give_up(&limit.1),
-                    Err(RecvTimeoutError::Disconnected) => return,
-                }
-            }
-        })?;
-        Ok(Self(sender))
-    }
-
-    /// Replaces the limit with one that starts now.
-    fn allow(&self, time: Duration, reason: String) {
-        let _already_exiting = self.0.send((time, reason));
-    }
-}
-
 /// Publishes the hook on standard input. For a question, waits for the answer and prints the decision.
 fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let limit = format_duration(command.timeout.as_secs_f64() * 1000.0);
     let slow = format!("gave up after {limit}: the input did not end, or {} is too slow; see --timeout", command.url);
-    let watchdog = HookWatchdog::start(command.timeout, slow)?;
+    let watchdog = HookWatchdog::start(command.timeout, slow.clone())?;
     let json = read_input()?;
     let root = scan(json.as_bytes()).map_err(|error| format!("the input is not valid JSON: {error}"))?.root;
     let input = HookInput::new(command, root)?;
@@ -115,29 +97,50 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     }
 
     let mut session = files.lock(input.starts_new_session())?;
+    session.repair_backlog(policy.events());
     session.close_settled_questions(&input);
     if let Some(event) = event {
         session.record(&input, event);
     }
-    let Some(question) = question else { return post(&link, session) };
-    if let Some(reason) = question.terminal_only.or(command.wait.is_zero().then_some("--wait is 0")) {
-        session.ask_in_terminal(&input, &question);
-        post(&link, session)?;
-        return if input.name == "Notification" { Ok(()) } else { Err(in_terminal(reason)) };
+    let terminal_only =
+        |question: &AgentQuestion| question.terminal_only.or(command.wait.is_zero().then_some("--wait is 0"));
+    let (mut waiting, mut outcome) = (None, Ok(()));
+    match question.as_ref().map(|question| (question, terminal_only(question))) {
+        Some((question, Some(reason))) => {
+            session.ask_in_terminal(&input, question);
+            outcome = if input.name == "Notification" { Ok(()) } else { Err(in_terminal(reason)) };
+        }
+        Some((question, None)) => {
+            let id = session.queue(&input, question, command.wait);
+            waiting = Some((files.mark_waiting(&id)?, id));
+            listener::start(&files, &input.session)?;
+        }
+        None => {}
     }
-    let id = session.queue(&input, &question, command.wait);
-    let _waiting = files.mark_waiting(&id)?;
-    listener::start(&files, &input.session)?;
-    post(&link, session)?;
+    let saved = session.save()?;
+    drop(session);
+    watchdog.hand_over_backlog_on_timeout();
+    let Some((_mark, id)) = waiting else { return send(command, &link, &files, &saved).and(outcome) };
 
     let answer = wait_for_answer(&files, &id, || {
         let reason = "no answer arrived in time, so the agent asks in its terminal";
         watchdog.allow(command.wait + command.timeout, reason.to_owned());
-    })?;
+    });
+    // Sending waits for the listener, so the end of the question reaches the relay before the agent continues.
+    let answer = match answer {
+        Ok(answer) => answer,
+        Err(error) => {
+            notice(&format!("hook: {error}"));
+            return send(command, &link, &files, &saved);
+        }
+    };
     let decision = answer::decision(&input, &answer)?;
     // The watchdog must not interrupt the output.
     drop(watchdog);
-    Ok(writeln!(io::stdout(), "{decision}")?)
+    writeln!(io::stdout(), "{decision}")?;
+    let watchdog = HookWatchdog::start(command.timeout, slow)?;
+    watchdog.hand_over_backlog_on_timeout();
+    send(command, &link, &files, &saved)
 }
 
 fn read_input() -> HookResult<String> {
@@ -149,13 +152,15 @@ fn read_input() -> HookResult<String> {
     Ok(text::decode(&bytes).map_err(|error| format!("cannot read the input: {error}"))?)
 }
 
-/// Saves the session and publishes its new events. The lock is held until the relay has them, so they arrive in order.
-fn post(link: &RelayLink, mut session: LockedSession<'_>) -> HookResult<()> {
-    let events = session.save()?;
-    if !events.is_empty() {
-        link.publish(events.join("\n").as_bytes(), "application/x-ndjson")?;
+/// Publishes the backlog, and then the hook's own events if they could not be stored in it.
+fn send(command: &HookCommand, link: &RelayLink, files: &SessionFiles, saved: &SavedEvents) -> HookResult<()> {
+    let backlog = files.backlog();
+    // The watchdog ends the hook before this timeout.
+    let sent = backlog.send(link, DEFAULT_TIMEOUT + command.timeout);
+    if !saved.is_stored {
+        link.publish(saved.events.join("\n").as_bytes(), "application/x-ndjson")?;
     }
-    Ok(())
+    Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.name()))?)
 }
 
 /// Waits until the listener closes a question, and returns the answer as JSON.
@@ -175,6 +180,9 @@ fn wait_for_answer(files: &SessionFiles, id: &str, on_published: impl FnOnce()) 
             }
             Some(OpenQuestion { stage: QuestionStage::Published, .. }) => {
                 if let Some(notify) = on_published.take() {
+                    drop(session);
+                    // The listener is the sender until the relay has confirmed the question.
+                    drop(files.backlog().sender()?);
                     notify();
                 }
             }

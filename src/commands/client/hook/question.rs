@@ -56,11 +56,20 @@ impl AgentQuestion {
         let filter = policy.questions();
         match input.name.as_str() {
             "PermissionRequest" if is_user_question(input) => Some(user_questions(input, filter)),
+            // A decision cannot carry the user's choices to Qwen Code.
+            "PermissionRequest" if input.agent == CodingAgent::QwenCode && input.tool() == "ask_user_question" => {
+                let question = Self::new(input, filter, "input", Some(input.tool()), None, None);
+                Some(question.in_terminal("only the terminal can answer this tool"))
+            }
             "PermissionRequest" => Some(permission(input, filter)),
             "Elicitation" if input.agent == CodingAgent::ClaudeCode => Some(elicitation(input, filter)),
             // Other notifications do not block the agent.
             "Notification" => {
                 let kind = match input.word("notification_type")?.as_str() {
+                    "ToolPermission" if input.agent == CodingAgent::GeminiCli => {
+                        return Some(confirmation(input, filter));
+                    }
+                    _ if input.agent == CodingAgent::QwenCode => return None,
                     "permission_prompt" => "permission",
                     "elicitation_dialog" => "input",
                     _ => return None,
@@ -159,6 +168,22 @@ fn permission(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion
     }
     let prompt = (filter.level >= Capture::Redacted).then_some(prompt);
     AgentQuestion::new(input, filter, "permission", Some(tool), prompt, Some(("options", OPTIONS)))
+}
+
+/// Builds the question for a confirmation that Gemini CLI shows in its terminal.
+fn confirmation(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion {
+    let details = input.root.present("details");
+    let title = details.and_then(|details| text_of(details, "title")).or_else(|| input.text("message"));
+    let prompt = title.and_then(|title| filter.text(&title)).map(|title| {
+        let mut request = RequestText { filter, is_too_long: false, is_doubtful: false };
+        let target = ["command", "filePath"].into_iter().find_map(|name| {
+            let value = details?.present(name).filter(|value| value.text.len() <= PROMPT_BYTES_MAX / 8)?;
+            Some(format!(" — {}", request.argument(details?, name, value)))
+        });
+        let warning = if request.is_doubtful { format!("\n{DOUBTFUL_MASK}") } else { String::new() };
+        format!("{title}{}{warning}", target.unwrap_or_default())
+    });
+    AgentQuestion::new(input, filter, "permission", None, prompt, None).in_terminal("a notification takes no answer")
 }
 
 /// Filters the parts of a permission request one by one, so that a mask cannot extend into the next part.

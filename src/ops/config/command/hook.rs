@@ -20,16 +20,20 @@ const NAME_BYTES_MAX: usize = 256;
 pub(crate) enum CodingAgent {
     ClaudeCode,
     Codex,
+    QwenCode,
+    GeminiCli,
 }
 
 impl CodingAgent {
-    const ALL: [Self; 2] = [Self::ClaudeCode, Self::Codex];
+    const ALL: [Self; 4] = [Self::ClaudeCode, Self::Codex, Self::QwenCode, Self::GeminiCli];
 
     /// Returns the name used on the command line and in the `agent` attribute.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::ClaudeCode => "claude-code",
             Self::Codex => "codex",
+            Self::QwenCode => "qwen-code",
+            Self::GeminiCli => "gemini-cli",
         }
     }
 }
@@ -41,6 +45,8 @@ pub(crate) enum HookAction {
     Publish,
     /// Receive the answers for this session. A hook that asks a question starts such a process.
     Listen(String),
+    /// Publish the stored events. A hook that runs out of time starts such a process.
+    SendBacklog,
     /// Add the hooks to the agent's settings, with these flags in their command.
     Install(Vec<String>),
     Uninstall,
@@ -58,6 +64,8 @@ pub(crate) struct HookCommand {
     pub(crate) capture: Option<String>,
     /// How long a question waits for an answer.
     pub(crate) wait: Duration,
+    /// How long a question waits unless a client holds it.
+    pub(crate) unattended_wait: Option<Duration>,
     /// How long a hook may take, not counting `wait`.
     pub(crate) timeout: Duration,
     /// Environment variables whose values are masked.
@@ -77,6 +85,7 @@ impl HookCommand {
         let (action, agent) = match verb {
             "install" => (HookAction::Install(given_flags(given)), value::<String>(given, "agent")?),
             "uninstall" => (HookAction::Uninstall, value(given, "agent")?),
+            _ if value(given, "send-backlog") == Some(true) => (HookAction::SendBacklog, verb.to_owned()),
             _ => (value(given, "listen-for").map_or(HookAction::Publish, HookAction::Listen), verb.to_owned()),
         };
         let secret_variables = given.try_get_many::<String>("secret-env").ok().flatten();
@@ -88,6 +97,7 @@ impl HookCommand {
             settings: value(given, "settings"),
             capture: value(given, "capture"),
             wait: value(given, "wait").unwrap_or_default(),
+            unattended_wait: value(given, "wait-unattended"),
             timeout: value(given, "timeout").unwrap_or_default(),
             secret_variables: secret_variables.into_iter().flatten().cloned().collect(),
             keeps_pii: value(given, "keep-pii").unwrap_or(false),
@@ -124,7 +134,7 @@ fn given_flags(given: &ArgMatches) -> Vec<String> {
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn options() -> [Arg; 7] {
+fn options() -> [Arg; 8] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
     };
@@ -146,6 +156,8 @@ fn options() -> [Arg; 7] {
         valued("wait", "DURATION", "How long a question waits for an answer before the agent asks in its terminal")
             .default_value("55s")
             .value_parser(duration),
+        valued("wait-unattended", "DURATION", "End that wait after this time, such as 1s, if no watch page can answer")
+            .value_parser(duration),
         valued("timeout", "DURATION", "How long to wait for the relay before letting the agent continue")
             .default_value("800ms")
             .value_parser(duration),
@@ -160,19 +172,20 @@ pub(super) fn command() -> Command {
     let url = || url_argument().long("url");
     let publish = |agent: CodingAgent, about: &'static str| {
         let listen = Arg::new("listen-for").long("listen-for").hide(true);
+        let send = Arg::new("send-backlog").long("send-backlog").action(ArgAction::SetTrue).hide(true);
         let help = format!("Example:\n  aep-relay hook {} < payload.json\n\n{PUBLISH_HELP}", agent.name());
-        Command::new(agent.name()).about(about).arg(url()).args(options()).arg(listen).after_help(help)
+        Command::new(agent.name()).about(about).arg(url()).args(options()).args([listen, send]).after_help(help)
     };
     let edit = |name: &'static str, about: &'static str| {
         let agent = Arg::new("agent").value_name("AGENT").required(true).help("The coding agent");
         Command::new(name).about(about).args([
             agent.value_parser(CodingAgent::ALL.map(CodingAgent::name)),
-            valued("settings", "FILE", "File to edit [default: ~/.claude/settings.json or ~/.codex/hooks.json]")
+            valued("settings", "FILE", "File to edit [default: the agent's settings in your home directory]")
                 .value_parser(value_parser!(PathBuf)),
         ])
     };
     Command::new("hook")
-        .about("Watch and approve Claude Code or Codex through the relay")
+        .about("Connect Claude Code, Codex, Qwen Code or Gemini CLI to the relay")
         .subcommand_required(true)
         .after_help("Example:\n  aep-relay hook install codex")
         .subcommands([
@@ -185,6 +198,8 @@ pub(super) fn command() -> Command {
                 .after_help("Example:\n  aep-relay hook uninstall codex"),
             publish(CodingAgent::ClaudeCode, "Publish one Claude Code hook; the agent runs this command"),
             publish(CodingAgent::Codex, "Publish one Codex hook; the agent runs this command"),
+            publish(CodingAgent::QwenCode, "Publish one Qwen Code hook; the agent runs this command"),
+            publish(CodingAgent::GeminiCli, "Publish one Gemini CLI hook; the agent runs this command"),
         ])
 }
 
@@ -193,6 +208,7 @@ the decision. The exit status is always 0, so that a failure never blocks the ag
 
 const INSTALL_HELP: &str = "Examples:
   aep-relay hook install codex
+  aep-relay hook install qwen-code --capture redacted --wait-unattended 1s
   aep-relay hook install claude-code --capture redacted --url https://relay.example --token-file agent.token
   aep-relay hook install codex --url https://relay.example --token-file team.token --session-prefix pay-
 

@@ -1,0 +1,104 @@
+//! How the coding agents differ in their settings and in the names of their hooks.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::{HookResult, user_directory};
+use crate::ops::config::CodingAgent;
+use crate::wire::json::Value;
+
+const COMMON_HOOKS: &[&str] = &[
+    "SessionStart",
+    "UserPromptSubmit",
+    "PreToolUse",
+    "PermissionRequest",
+    "PostToolUse",
+    "SubagentStart",
+    "SubagentStop",
+    "PostCompact",
+    "Stop",
+    "SessionEnd",
+];
+const CODEX_HOOKS: &[&str] = &["Interrupt"];
+const CLAUDE_CODE_HOOKS: &[&str] = &[
+    "PostToolUseFailure",
+    "PermissionDenied",
+    "StopFailure",
+    "Notification",
+    "Elicitation",
+    "ElicitationResult",
+    "TaskCreated",
+    "TaskCompleted",
+    "TeammateIdle",
+];
+const QWEN_CODE_HOOKS: &[&str] = &["PostToolUseFailure", "StopFailure", "Notification", "TodoCreated", "TodoCompleted"];
+/// The hooks around each model call are left out. `AfterModel` would start a process for every streamed chunk.
+const GEMINI_CLI_HOOKS: &[&str] = &[
+    "SessionStart",
+    "BeforeAgent",
+    "BeforeTool",
+    "Notification",
+    "AfterTool",
+    "PreCompress",
+    "AfterAgent",
+    "SessionEnd",
+];
+
+/// Returns the hooks that `hook install` adds.
+pub(super) fn installed_hooks(agent: CodingAgent) -> Vec<&'static str> {
+    match agent {
+        CodingAgent::ClaudeCode => [COMMON_HOOKS, CLAUDE_CODE_HOOKS].concat(),
+        CodingAgent::Codex => [COMMON_HOOKS, CODEX_HOOKS].concat(),
+        CodingAgent::QwenCode => [COMMON_HOOKS, QWEN_CODE_HOOKS].concat(),
+        CodingAgent::GeminiCli => GEMINI_CLI_HOOKS.to_vec(),
+    }
+}
+
+/// Returns the file in which the agent looks for the user's hooks.
+pub(super) fn settings_path(agent: CodingAgent) -> HookResult<PathBuf> {
+    Ok(match agent {
+        CodingAgent::ClaudeCode => user_directory("CLAUDE_CONFIG_DIR", ".claude")?.join("settings.json"),
+        CodingAgent::Codex => user_directory("CODEX_HOME", ".codex")?.join("hooks.json"),
+        CodingAgent::QwenCode => user_directory("QWEN_HOME", ".qwen")?.join("settings.json"),
+        CodingAgent::GeminiCli => user_directory("GEMINI_CLI_HOME", "")?.join(".gemini/settings.json"),
+    })
+}
+
+/// Returns the `timeout` setting that gives a handler this much time.
+pub(super) fn timeout_setting(agent: CodingAgent, time: Duration) -> u64 {
+    match (agent, time.as_secs()) {
+        // Qwen Code reads 1000 or more as milliseconds.
+        (CodingAgent::GeminiCli, seconds) | (CodingAgent::QwenCode, seconds @ 1000..) => seconds * 1000,
+        (_, seconds) => seconds,
+    }
+}
+
+/// Returns the last step of an installation.
+pub(super) const fn start_advice(agent: CodingAgent) -> &'static str {
+    match agent {
+        CodingAgent::ClaudeCode => "Start a new claude session. Its /hooks command lists the hooks.",
+        CodingAgent::Codex => "Start codex, and trust the hooks when it asks. Until then, `codex exec` skips them.",
+        CodingAgent::QwenCode => "Start a new qwen session.",
+        CodingAgent::GeminiCli => "Start a new gemini session. The page shows its questions; answer in the terminal.",
+    }
+}
+
+/// Returns the name that Claude Code gives to the hook with this `name` and `payload`. The other modules use only
+/// these names.
+pub(super) fn common_name<'a>(agent: CodingAgent, name: &'a str, payload: Value<'_>) -> &'a str {
+    let has_failed = || payload.member("tool_response").and_then(|response| response.present("error")).is_some();
+    let is_automatic = || payload.member("trigger").and_then(|trigger| trigger.raw_string()) == Some("auto");
+    match (agent, name) {
+        (CodingAgent::GeminiCli, "BeforeAgent") => "UserPromptSubmit",
+        (CodingAgent::GeminiCli, "AfterAgent") => "Stop",
+        (CodingAgent::GeminiCli, "BeforeTool") => "PreToolUse",
+        (CodingAgent::GeminiCli, "AfterTool") if has_failed() => "PostToolUseFailure",
+        (CodingAgent::GeminiCli, "AfterTool") => "PostToolUse",
+        // The automatic one precedes every model call, whether or not anything is compressed.
+        (CodingAgent::GeminiCli, "PreCompress") if is_automatic() => "PreCompact",
+        (CodingAgent::GeminiCli, "PreCompress") => "PostCompact",
+        (CodingAgent::QwenCode, "TodoCreated") => "TaskCreated",
+        (CodingAgent::QwenCode, "TodoCompleted") => "TaskCompleted",
+        _ => name,
+    }
+}

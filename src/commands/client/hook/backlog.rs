@@ -1,0 +1,208 @@
+//! The file that keeps events until the relay has accepted them.
+//!
+//! All sessions of one agent, relay and session prefix share a backlog, so any later hook can send the last events of
+//! a session that has ended. An event is stored before it is sent, because its hook can be ended at any moment.
+//!
+//! The first line names the format's version. Every other line holds an event's CRC-32 in hex, a space and the event.
+//! The file is only appended to, replaced by a rename or removed, always under a lock that is never held during a
+//! request. `backlog/sender.rs` publishes the events.
+
+mod sender;
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use super::content::short_hash;
+use super::{HookResult, files};
+use crate::base::text::UTF8_BOM;
+use crate::ops::config::HookCommand;
+
+const FORMAT: &str = "aep-relay hook backlog ";
+const VERSION: u32 = 1;
+/// When the file has reached this size, its oldest events are dropped until three quarters remain.
+const BYTES_MAX: usize = 8 << 20;
+/// Hooks exceed [`BYTES_MAX`] by a few events at most. A file of this size is not theirs, and is not read.
+const READ_BYTES_MAX: u64 = 4 * BYTES_MAX as u64;
+/// The length of a line's checksum and space.
+const PREFIX_BYTES: usize = 9;
+
+pub(super) struct EventBacklog {
+    path: PathBuf,
+}
+
+/// Events that were removed from a backlog without being sent.
+pub(super) struct BacklogLoss {
+    /// The `error.type` of the event that reports it.
+    pub(super) kind: &'static str,
+    /// The number of events or damaged lines, if it is known.
+    pub(super) count: Option<usize>,
+    /// A description that contains no path.
+    pub(super) message: String,
+}
+
+impl EventBacklog {
+    pub(super) fn new(command: &HookCommand) -> HookResult<Self> {
+        let key = short_hash(format!("{} {}", command.url, command.session_prefix).as_bytes());
+        Ok(Self { path: files::state_directory("backlog")?.join(format!("{}-{key}.events", command.agent.name())) })
+    }
+
+    /// Returns the file's path for a message.
+    pub(super) fn name(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    fn lock(&self) -> io::Result<File> {
+        files::lock(&self.path.with_extension("lock"))
+    }
+
+    /// Returns the file's bytes, or none if there is no file. The caller holds the lock.
+    fn bytes(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        match File::open(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            opened => _ = opened?.take(READ_BYTES_MAX).read_to_end(&mut bytes)?,
+        }
+        Ok(bytes)
+    }
+
+    /// Adds events at the end.
+    pub(super) fn append(&self, events: &[String]) -> io::Result<()> {
+        let _lock = self.lock()?;
+        let file = files::open(&self.path)?;
+        let (length, mut last) = (file.metadata()?.len(), [b'\n']);
+        let mut text = String::new();
+        match length.checked_sub(1) {
+            Some(end) => file.read_exact_at(&mut last, end)?,
+            None => text = header(),
+        }
+        // A line that was cut off must not damage the next one.
+        text.extend((last != [b'\n']).then_some('\n'));
+        for event in events {
+            text += &format!("{:08x} {event}\n", crc32fast::hash(event.as_bytes()));
+        }
+        let undo = || if length == 0 { fs::remove_file(&self.path) } else { file.set_len(length) };
+        file.write_all_at(text.as_bytes(), length).inspect_err(|_| drop(undo()))
+    }
+
+    /// Returns the intact events, oldest first.
+    pub(super) fn events(&self) -> io::Result<Vec<String>> {
+        let bytes = self.lock().and_then(|_lock| self.bytes())?;
+        let Ok(lines) = BacklogLine::parse_all(&bytes) else { return Ok(Vec::new()) };
+        Ok(lines.iter().filter_map(|line| Some(line.event?.1.to_owned())).collect())
+    }
+
+    /// Removes events. Damaged lines stay, so that [`Self::repair`] reports them.
+    pub(super) fn remove(&self, events: &[String]) -> io::Result<()> {
+        let checksums: HashSet<u32> = events.iter().map(|event| crc32fast::hash(event.as_bytes())).collect();
+        let is_listed =
+            |(checksum, event): (u32, &str)| checksums.contains(&checksum) && events.iter().any(|sent| sent == event);
+        let _lock = self.lock()?;
+        let bytes = self.bytes()?;
+        let Ok(mut lines) = BacklogLine::parse_all(&bytes) else { return Ok(()) };
+        lines.retain(|line| !line.event.is_some_and(is_listed));
+        self.replace(&lines)
+    }
+
+    /// Drops damaged lines, and the oldest events of a full file. Moves a file aside that this version cannot read.
+    pub(super) fn repair(&self) -> io::Result<Vec<BacklogLoss>> {
+        let _lock = self.lock()?;
+        let bytes = self.bytes()?;
+        let mut lines = match BacklogLine::parse_all(&bytes) {
+            Ok(lines) => lines,
+            Err(reason) => {
+                fs::rename(&self.path, self.path.with_extension("unreadable"))?;
+                let message = format!("the backlog {reason}, so it was not sent but renamed to end in .unreadable");
+                return Ok(vec![BacklogLoss { kind: "backlog_unreadable", count: None, message }]);
+            }
+        };
+        let mut losses = Vec::new();
+        // The file is removed with its last event, so an empty one has lost its content, as after a power failure.
+        if lines.is_empty() && self.path.exists() {
+            let message = "the backlog was damaged; the file was empty".to_owned();
+            losses.push(BacklogLoss { kind: "backlog_damaged", count: None, message });
+        }
+        let damaged = lines.extract_if(.., |line| line.event.is_none()).count();
+        if damaged > 0 {
+            let message = format!("the backlog was damaged; unreadable lines dropped: {damaged}");
+            losses.push(BacklogLoss { kind: "backlog_damaged", count: Some(damaged), message });
+        }
+        let mut size: usize = lines.iter().map(|line| line.bytes.len() + 1).sum();
+        if size >= BYTES_MAX {
+            let is_excess = |line: &&BacklogLine<'_>| {
+                let is_excess = size > BYTES_MAX / 4 * 3;
+                size -= line.bytes.len() + 1;
+                is_excess
+            };
+            let dropped = lines.iter().take_while(is_excess).count();
+            lines.drain(..dropped);
+            let message = format!("the backlog reached {} MiB; oldest events dropped: {dropped}", BYTES_MAX >> 20);
+            losses.push(BacklogLoss { kind: "backlog_full", count: Some(dropped), message });
+        }
+        if !losses.is_empty() {
+            self.replace(&lines)?;
+        }
+        Ok(losses)
+    }
+
+    /// Replaces the file atomically, or removes it if there are no lines. The caller holds the lock.
+    fn replace(&self, lines: &[BacklogLine<'_>]) -> io::Result<()> {
+        if lines.is_empty() {
+            return fs::remove_file(&self.path)
+                .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) });
+        }
+        let mut bytes = header().into_bytes();
+        for line in lines {
+            bytes.extend_from_slice(line.bytes);
+            bytes.push(b'\n');
+        }
+        let next = self.path.with_extension("next");
+        let mut file = files::open(&next)?;
+        let written = file.set_len(0).and_then(|()| file.write_all(&bytes));
+        written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))
+    }
+}
+
+fn header() -> String {
+    format!("{FORMAT}{VERSION}\n")
+}
+
+struct BacklogLine<'a> {
+    bytes: &'a [u8],
+    /// The checksum and the event, unless the line is damaged.
+    event: Option<(u32, &'a str)>,
+}
+
+impl<'a> BacklogLine<'a> {
+    /// Splits a file into its lines after the header. A damaged header is a damaged line like any other. The error
+    /// completes a sentence about the file.
+    fn parse_all(file: &'a [u8]) -> Result<Vec<Self>, String> {
+        if file.len() as u64 >= READ_BYTES_MAX {
+            return Err(format!("is larger than {} MiB", READ_BYTES_MAX >> 20));
+        }
+        let file = file.strip_prefix(UTF8_BOM).unwrap_or(file);
+        let mut start = 0;
+        let lines = memchr::memchr_iter(b'\n', file).chain([file.len()]).map(|end| {
+            let line = file[start..end].trim_ascii();
+            start = end + 1;
+            line
+        });
+        let mut lines = lines.filter(|line| !line.is_empty()).peekable();
+        let version =
+            lines.peek().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(FORMAT)?.parse::<u32>().ok());
+        match version {
+            Some(VERSION) => _ = lines.next(),
+            Some(version) => return Err(format!("has format version {version}, which this release cannot read")),
+            None => {}
+        }
+        Ok(lines.map(|bytes| Self { bytes, event: Self::verify(bytes) }).collect())
+    }
+
+    fn verify(line: &[u8]) -> Option<(u32, &str)> {
+        let (prefix, event) = str::from_utf8(line).ok()?.split_at_checked(PREFIX_BYTES)?;
+        let checksum = u32::from_str_radix(prefix.strip_suffix(' ')?, 16).ok()?;
+        (crc32fast::hash(event.as_bytes()) == checksum).then_some((checksum, event))
+    }
+}

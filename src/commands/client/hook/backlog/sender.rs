@@ -1,0 +1,128 @@
+//! Publishes a backlog's events in order. One process sends at a time, while the others can still add events.
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use super::EventBacklog;
+use crate::commands::client::error::{LinkError, RelayRefusal};
+use crate::commands::client::hook::mapping::{json, text_of};
+use crate::commands::client::hook::{HookResult, POLL_INTERVAL, files};
+use crate::commands::client::link::RelayLink;
+use crate::commands::client::notice;
+use crate::wire::json::{ObjectWriter, value_at};
+
+/// The first request is small, so that a hook makes progress over a slow link. Each success doubles the size.
+const FIRST_BATCH_BYTES: usize = 16 << 10;
+const BATCH_BYTES_MAX: usize = 512 << 10;
+
+/// The right to publish a backlog's events. It ends when this value is dropped or the process exits.
+pub(in crate::commands::client::hook) struct BacklogSender<'a> {
+    backlog: &'a EventBacklog,
+    _lock: File,
+}
+
+impl EventBacklog {
+    /// Waits until no other process is sending.
+    pub(in crate::commands::client::hook) fn sender(&self) -> io::Result<BacklogSender<'_>> {
+        Ok(BacklogSender { backlog: self, _lock: files::lock(&self.path.with_extension("sender"))? })
+    }
+
+    /// Waits like [`Self::sender`], but fails after `timeout`.
+    pub(in crate::commands::client::hook) fn sender_within(&self, timeout: Duration) -> io::Result<BacklogSender<'_>> {
+        let started = Instant::now();
+        loop {
+            if let Some(lock) = files::try_lock(&self.path.with_extension("sender"))? {
+                return Ok(BacklogSender { backlog: self, _lock: lock });
+            }
+            if started.elapsed() > timeout {
+                return Err(io::Error::other("earlier events are still being sent; see --timeout"));
+            }
+            thread::sleep(POLL_INTERVAL / 10);
+        }
+    }
+
+    /// Sends the events that are stored now. `timeout` limits each wait for a response.
+    pub(in crate::commands::client::hook) fn send(&self, link: &RelayLink, timeout: Duration) -> HookResult<()> {
+        let sender = self.sender()?;
+        sender.send(link, &self.events()?, timeout)
+    }
+
+    /// Sends until the backlog is empty or a request fails, unless another process is already doing that.
+    pub(in crate::commands::client::hook) fn drain(&self, link: &RelayLink, timeout: Duration) -> HookResult<()> {
+        let Some(_only_one) = files::try_lock(&self.path.with_extension("drain"))? else { return Ok(()) };
+        while !self.events()?.is_empty() {
+            self.send(link, timeout)?;
+        }
+        Ok(())
+    }
+}
+
+impl BacklogSender<'_> {
+    /// Publishes the backlog's first `events` and removes them from it. An event that the relay will never accept is
+    /// reported and dropped, so that it cannot block the others.
+    pub(in crate::commands::client::hook) fn send(
+        &self,
+        link: &RelayLink,
+        mut events: &[String],
+        timeout: Duration,
+    ) -> HookResult<()> {
+        let mut bytes_max = FIRST_BATCH_BYTES;
+        while !events.is_empty() {
+            let mut bytes = 0;
+            let fitting = events.iter().take_while(|event| {
+                bytes += event.len() + 1;
+                bytes <= bytes_max
+            });
+            let (batch, rest) = events.split_at(fitting.count().max(1));
+            let lines = batch.iter().enumerate().map(|(index, event)| {
+                with_past_deadline(event, &events[index + 1..]).map_or(Cow::Borrowed(event.as_str()), Cow::Owned)
+            });
+            let body = lines.collect::<Vec<_>>().join("\n");
+            match link.publish_within(body.as_bytes(), "application/x-ndjson", timeout) {
+                Ok(_) => bytes_max = (bytes_max * 2).min(BATCH_BYTES_MAX),
+                Err(LinkError::Refused(refusal)) if is_about_events(&refusal) => {
+                    if batch.len() > 1 {
+                        bytes_max = body.len().min(bytes_max) / 2;
+                        continue;
+                    }
+                    let kind = value_at(&body, 0).and_then(|event| text_of(event, "type")).unwrap_or_default();
+                    notice(&format!("hook: dropped one {kind} event, because the relay refused it: {refusal}"));
+                }
+                Err(error) => return Err(error.into()),
+            }
+            self.backlog.remove(batch)?;
+            events = rest;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a refusal is caused by the events in a request, and not by the token, a proxy or the relay's state.
+fn is_about_events(refusal: &RelayRefusal) -> bool {
+    matches!(
+        (refusal.status, refusal.code.as_str()),
+        (413, _) | (400, "invalid-json" | "invalid-event") | (403, "unauthorized")
+    )
+}
+
+/// Returns a question with its own time as `expires_at` if it is over, so that no consumer shows it as open even for a
+/// moment. It is over if one of the `later` events closes it, or if it expects an answer through the relay: the
+/// listener publishes those itself while they can be answered.
+fn with_past_deadline(event: &str, later: &[String]) -> Option<String> {
+    let root = value_at(event, 0).filter(|root| text_of(*root, "type").as_deref() == Some("attention.requested"))?;
+    let (data, id) = (root.member("data")?, text_of(root, "id")?);
+    let closes = |later: &String| value_at(later, 0).and_then(|later| text_of(later, "subject")).as_ref() == Some(&id);
+    if data.member("expires_at").is_none() && !later.iter().any(closes) {
+        return None;
+    }
+    let mut expired = ObjectWriter::default();
+    for member in data.members().filter(|member| !["expires_at", "needs_hold"].contains(&member.name)) {
+        expired.raw(member.name, member.value.text.as_bytes());
+    }
+    expired.string("expires_at", &text_of(root, "time")?);
+    let mut event = event.to_owned();
+    event.replace_range(data.range(), &json(expired));
+    Some(event)
+}

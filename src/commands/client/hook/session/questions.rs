@@ -1,0 +1,240 @@
+//! A session's questions, from the hook that asks one to the events that end it.
+
+use std::mem;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{LockedSession, now_ms};
+use crate::commands::client::hook::content::ContentFilter;
+use crate::commands::client::hook::mapping::{DraftEvent, HookInput, json};
+use crate::commands::client::hook::question::AgentQuestion;
+use crate::ops::config::CodingAgent;
+use crate::wire::json::ObjectWriter;
+
+/// The member of a payload that says that only the agent's terminal takes the answer.
+const IN_TERMINAL: &str = r#""respond_via":["oob"]"#;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum QuestionStage {
+    /// The listener has yet to publish it.
+    Queued,
+    Published,
+    /// Published, but it can be answered only in the agent's terminal.
+    InTerminal,
+    /// Ended. It stays in the state until its hook has exited.
+    Closed,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct OpenQuestion {
+    /// The id of its `attention.requested` event.
+    pub(crate) id: String,
+    pub(crate) stage: QuestionStage,
+    /// The `attention.requested` event. Its payload is removed once it is published.
+    event: DraftEvent,
+    topic: String,
+    subagent: String,
+    asked_ms: u64,
+    pub(crate) expires_ms: u64,
+    /// The answer for the agent, as JSON.
+    pub(crate) answer: Option<String>,
+    /// Why there is no answer.
+    pub(crate) reason: String,
+}
+
+impl OpenQuestion {
+    /// Returns whether the listener is responsible for it.
+    pub(crate) fn awaits_answer(&self) -> bool {
+        matches!(self.stage, QuestionStage::Queued | QuestionStage::Published)
+    }
+}
+
+pub(crate) enum QuestionEnd<'a> {
+    /// Answered. Holds the JSON of the recorded answer, and the command's id unless the answer came from the terminal.
+    Answered(&'a str, Option<&'a str>),
+    /// No answer arrived within `--wait`.
+    TimedOut,
+    /// No client held the question within `--wait-unattended`.
+    Unattended,
+    /// The relay cannot deliver an answer, for this reason.
+    Unreachable(&'a str),
+    /// The agent no longer waits for an answer, for this reason.
+    Dismissed(&'a str),
+}
+
+impl LockedSession<'_> {
+    pub(crate) fn questions(&self) -> &[OpenQuestion] {
+        &self.state.questions
+    }
+
+    pub(crate) fn question(&self, id: &str) -> Option<&OpenQuestion> {
+        self.state.questions.iter().find(|open| open.id == id)
+    }
+
+    pub(crate) fn question_mut(&mut self, id: &str) -> Option<&mut OpenQuestion> {
+        self.state.questions.iter_mut().find(|open| open.id == id)
+    }
+
+    /// Adds a question for the listener to publish, and returns its id.
+    pub(crate) fn queue(&mut self, input: &HookInput<'_>, question: &AgentQuestion, wait: Duration) -> String {
+        let (id, now) = (Uuid::now_v7().to_string(), now_ms());
+        let has_question = |call: &str| {
+            self.questions().iter().any(|open| open.awaits_answer() && open.event.cause.as_deref() == Some(call))
+        };
+        let call = self.state.calls.iter().rfind(|call| call.is_meant_by(input) && !has_question(&call.event));
+        // Qwen Code asks before it announces a call, so an open call is a different one.
+        let call = call.filter(|_| input.agent != CodingAgent::QwenCode);
+        let event = DraftEvent {
+            run: self.current_run(input),
+            subject: question.event.subject.clone().or_else(|| call.map(|call| call.tool.clone())),
+            cause: call.map(|call| call.event.clone()),
+            ..question.event.clone()
+        };
+        self.state.questions.push(OpenQuestion {
+            id: id.clone(),
+            stage: QuestionStage::Queued,
+            event,
+            topic: input.topic(),
+            subagent: input.subagent(),
+            asked_ms: now,
+            expires_ms: now.saturating_add(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
+            answer: None,
+            reason: String::new(),
+        });
+        id
+    }
+
+    /// Adds the event of a question that only the agent's terminal can answer.
+    pub(crate) fn ask_in_terminal(&mut self, input: &HookInput<'_>, question: &AgentQuestion) {
+        // Claude Code also sends a notification about a request that is already shown.
+        if input.name == "Notification" && self.questions().iter().any(|open| open.stage != QuestionStage::Closed) {
+            return;
+        }
+        let id = self.queue(input, question, Duration::ZERO);
+        self.publish_question(&id, QuestionStage::InTerminal, false);
+    }
+
+    /// Adds the event of a queued question and moves the question to `stage`. Returns the event and its payload.
+    pub(crate) fn publish_question(
+        &mut self,
+        id: &str,
+        stage: QuestionStage,
+        needs_hold: bool,
+    ) -> Option<(String, String)> {
+        let open = self.question_mut(id)?;
+        open.stage = stage;
+        let data = mem::take(&mut open.event.data);
+        let channel = if stage == QuestionStage::InTerminal {
+            IN_TERMINAL.to_owned()
+        } else {
+            let expiry = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(open.expires_ms));
+            let hold = if needs_hold { r#","needs_hold":true"# } else { "" };
+            format!(r#""respond_via":["control"],"expires_at":"{expiry}"{hold}"#)
+        };
+        let draft = DraftEvent { data: format!("{},{channel}}}", data.strip_suffix('}')?), ..open.event.clone() };
+        Some((self.emit_as(id, &draft), data))
+    }
+
+    /// Closes a question. If it was published, adds the events that end it. A question that could not reach the relay
+    /// is recorded as one that expired at once.
+    pub(crate) fn close_question(&mut self, id: &str, end: &QuestionEnd<'_>) {
+        if let QuestionEnd::Unreachable(_) = end
+            && let Some(open) = self.question_mut(id).filter(|open| open.stage == QuestionStage::Queued)
+        {
+            open.expires_ms = open.asked_ms;
+            self.publish_question(id, QuestionStage::Published, false);
+        }
+        let Some(open) = self.question_mut(id).filter(|open| open.stage != QuestionStage::Closed) else { return };
+        let was_published = mem::replace(&mut open.stage, QuestionStage::Closed) != QuestionStage::Queued;
+        open.event.data.clear();
+        open.reason = match end {
+            QuestionEnd::Answered(..) => "the question was answered there",
+            QuestionEnd::TimedOut => "no answer arrived in time",
+            QuestionEnd::Unattended => "no watch page or notifier is there to answer",
+            QuestionEnd::Unreachable(reason) | QuestionEnd::Dismissed(reason) => reason,
+        }
+        .to_owned();
+        let waited = now_ms().saturating_sub(open.asked_ms);
+        let about = DraftEvent { subject: Some(id.to_owned()), cause: Some(id.to_owned()), ..open.event.clone() };
+        let event = |kind: &str, data: String| DraftEvent { kind: kind.to_owned(), data, ..about.clone() };
+        let resolved = |how: &str, more: &str| {
+            event("attention.resolved", format!(r#"{{"resolution":"{how}","latency_ms":{waited}{more}}}"#))
+        };
+        let last = match *end {
+            _ if !was_published => return,
+            QuestionEnd::Answered(answer, command) => {
+                let mut data = ObjectWriter::default();
+                data.raw("answer", answer.as_bytes());
+                data.string("via", if command.is_some() { "control" } else { "oob" });
+                let cause = Some(command.unwrap_or(id).to_owned());
+                let (answered, _) = self.emit(&DraftEvent { cause, ..event("attention.answered", json(data)) });
+                DraftEvent { cause: Some(answered), ..resolved("answered", "") }
+            }
+            QuestionEnd::TimedOut | QuestionEnd::Unattended => {
+                event("attention.timeout", format!(r#"{{"after_ms":{waited},{IN_TERMINAL}}}"#))
+            }
+            QuestionEnd::Unreachable(_) => resolved("dismissed", &format!(",{IN_TERMINAL}")),
+            QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
+        };
+        self.emit(&last);
+    }
+
+    /// Ends the tool call that a denied question was about. No agent has a hook for that.
+    pub(crate) fn deny_call(&mut self, id: &str, filter: ContentFilter<'_>) {
+        let Some(DraftEvent { run, cause, .. }) = self.question(id).map(|open| open.event.clone()) else { return };
+        let Some(index) = self.state.calls.iter().position(|call| Some(&call.event) == cause.as_ref()) else { return };
+        let call = self.state.calls.remove(index);
+        let (mut data, mut tool) = (ObjectWriter::default(), ObjectWriter::default());
+        tool.string("name", &call.tool);
+        tool.optional("call_id", Some(call.id.as_str()).filter(|id| !id.is_empty()));
+        data.raw("tool", &tool.finish());
+        data.string("by", "user_setting");
+        let denied = DraftEvent::new("tool.denied", filter, json(data));
+        self.emit(&DraftEvent { run, cause, subject: Some(call.tool), ..denied });
+    }
+
+    /// Closes the questions that a hook shows to be over, because the agent has moved on.
+    pub(crate) fn close_settled_questions(&mut self, input: &HookInput<'_>) {
+        if self.state.questions.is_empty() {
+            return;
+        }
+        // A hook that timed out before its question was published has left that question behind.
+        let queued = self.questions().iter().filter(|open| open.stage == QuestionStage::Queued);
+        let abandoned = queued.filter(|open| !self.files.is_waiting(&open.id)).map(|open| open.id.clone());
+        for id in abandoned.collect::<Vec<_>>() {
+            self.close_question(&id, &QuestionEnd::Unreachable("the relay was too slow"));
+        }
+        let (topic, subagent) = (input.topic(), input.subagent());
+        let is_settled = |open: &&OpenQuestion| {
+            let (is_own, is_in_terminal) = (open.subagent == subagent, open.stage == QuestionStage::InTerminal);
+            match input.name.as_str() {
+                "SessionEnd" => true,
+                "Stop" | "StopFailure" | "Interrupt" | "SubagentStop" => is_own,
+                "UserPromptSubmit" | "SessionStart" => is_in_terminal,
+                "ElicitationResult" => is_own && (open.topic == topic || is_in_terminal),
+                // Claude Code can show its own dialog while the hook waits. Codex cannot, so there a finished call
+                // with the same arguments is a different call.
+                "PostToolUse" | "PostToolUseFailure" | "PermissionDenied" => {
+                    is_own && (is_in_terminal || (open.topic == topic && input.agent == CodingAgent::ClaudeCode))
+                }
+                // Qwen Code announces a call once it is approved.
+                "PreToolUse" if input.agent == CodingAgent::QwenCode => is_in_terminal && open.topic == topic,
+                "Notification" if input.agent == CodingAgent::QwenCode => is_in_terminal && input.is_idle_notice(),
+                // Gemini CLI asks one question at a time, and calls its model only when none is open.
+                "Notification" | "PreCompact" => input.agent == CodingAgent::GeminiCli,
+                _ => false,
+            }
+        };
+        let settled: Vec<String> = self.questions().iter().filter(is_settled).map(|open| open.id.clone()).collect();
+        let action = input.word("action").filter(|action| ["accept", "decline", "cancel"].contains(&action.as_str()));
+        let answer =
+            action.filter(|_| input.name == "ElicitationResult").map(|word| format!(r#"{{"option":"{word}"}}"#));
+        let end = match &answer {
+            Some(answer) => QuestionEnd::Answered(answer, None),
+            None => QuestionEnd::Dismissed("the agent no longer waits for this answer"),
+        };
+        settled.iter().for_each(|id| self.close_question(id, &end));
+    }
+}

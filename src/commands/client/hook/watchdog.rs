@@ -1,0 +1,68 @@
+//! Ends a hook on time, and starts the background processes that outlive it.
+
+use std::os::unix::process::CommandExt;
+use std::process::{self, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::time::Duration;
+use std::{env, io, thread};
+
+use crate::commands::client::notice;
+
+/// Explains a failure and exits with the status that lets the agent continue.
+pub(super) fn give_up(reason: &str) -> ! {
+    notice(&format!("hook: {reason}"));
+    process::exit(0)
+}
+
+/// Starts this command again with one more `argument`.
+///
+/// The new process must not hold the pipes that the agent reads to their end, and must survive when the agent kills
+/// this hook's process group.
+pub(super) fn start_in_background(argument: &str, input: Stdio) -> io::Result<()> {
+    let mut command = Command::new(env::current_exe()?);
+    command.args(env::args_os().skip(1)).arg(argument);
+    command.stdin(input).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().map(drop)
+}
+
+/// A thread that ends the process when its time is up, whatever the process is blocked on.
+pub(super) struct HookWatchdog {
+    limits: Sender<(Duration, String)>,
+    has_stored_events: Arc<AtomicBool>,
+}
+
+impl HookWatchdog {
+    pub(super) fn start(time: Duration, reason: String) -> io::Result<Self> {
+        let (sender, limits) = mpsc::channel();
+        let watchdog = Self { limits: sender, has_stored_events: Arc::default() };
+        let has_stored_events = Arc::clone(&watchdog.has_stored_events);
+        thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
+            let mut limit = (time, reason);
+            loop {
+                match limits.recv_timeout(limit.0) {
+                    Ok(next) => limit = next,
+                    Err(RecvTimeoutError::Timeout) => break,
+                    Err(RecvTimeoutError::Disconnected) => return,
+                }
+            }
+            if has_stored_events.load(Ordering::Relaxed) {
+                let _left_to_later_hooks = start_in_background("--send-backlog", Stdio::null());
+                limit.1 += "; unsent events are kept";
+            }
+            give_up(&limit.1)
+        })?;
+        Ok(watchdog)
+    }
+
+    /// Replaces the limit with one that starts now.
+    pub(super) fn allow(&self, time: Duration, reason: String) {
+        let _already_exiting = self.limits.send((time, reason));
+    }
+
+    /// Makes a timeout leave the backlog to a background process. Without that, a relay that always takes longer than
+    /// a hook may would receive the same first events again and again.
+    pub(super) fn hand_over_backlog_on_timeout(&self) {
+        self.has_stored_events.store(true, Ordering::Relaxed);
+    }
+}

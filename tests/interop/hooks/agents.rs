@@ -1,0 +1,136 @@
+//! Qwen Code and Gemini CLI: their mapping fixtures, recorded payloads and settings.
+
+use super::mapping::{payload, shared_file};
+use super::*;
+
+/// Checks each case of an agent's fixtures in a session of its own. `corrections` replace the expected events.
+fn check_fixtures(agent: &'static str, count: usize, corrections: &Value) {
+    let Some(fixtures) = shared_file(&format!("{agent}.json")) else { return };
+    let mut fixtures: Value = serde_json::from_str(&fixtures).unwrap();
+    fixtures["hooks"]["fallback"] = fixtures["fallback"].take();
+    let cases = fixtures["hooks"].as_object().unwrap();
+    assert_eq!(cases.len(), count);
+    let setup = Setup::new(agent);
+    for (name, case) in cases {
+        let (mut input, expected) = (case["input"].clone(), corrections.get(name).unwrap_or(&case["expected"]));
+        input["session_id"] = name.as_str().into();
+        assert_eq!(setup.start(&input, &["--wait=1ms"]).finish()[0], "");
+        let Some(event) = setup.events().into_iter().find(|event| event["session"] == *name) else {
+            assert_eq!(*expected, Value::Null, "{name}");
+            continue;
+        };
+        assert_eq!((&event["type"], &event["subject"]), (&expected["type"], &expected["subject"]), "{name}");
+        let data = if corrections.get(name).is_some() { event["data"].clone() } else { payload(&event) };
+        assert_eq!((&data, &event["agent"]), (&expected["data"], &agent.into()), "{name}");
+    }
+    setup.assert_schemas();
+}
+
+#[test]
+fn the_qwen_code_fixtures_pass() {
+    check_fixtures("qwen-code", 20, &json!({}));
+}
+
+#[test]
+fn the_gemini_cli_fixtures_pass_except_where_the_recording_contradicts_them() {
+    let prompt = "write_file wants to modify src/app.ts";
+    let corrections = json!({
+        // It precedes every model call, with nothing compressed.
+        "PreCompress": null,
+        // The agent is blocked, not working.
+        "Notification": {
+            "type": "attention.requested",
+            "data": {"kind": "permission", "prompt": prompt, "respond_via": ["oob"]},
+        },
+    });
+    check_fixtures("gemini-cli", 13, &corrections);
+    let setup = Setup::new("gemini-cli");
+    setup.run(&hook("PreCompress", json!({"trigger": "manual"})), &[]);
+    assert_eq!(setup.types(), ["session.compacted"]);
+}
+
+/// Replays an agent's recording, and returns the events of each session in turn.
+fn replay(agent: &'static str) -> Option<Vec<Value>> {
+    let setup = Setup::new(agent);
+    for line in shared_file(&format!("{agent}-recorded.jsonl"))?.lines() {
+        assert_eq!(Hook::start(&mut setup.command(&["--wait=1ms", "--capture=redacted"]), line).finish()[0], "");
+    }
+    setup.assert_schemas();
+    let mut events = setup.events();
+    events.sort_by_key(|event| (event["session"].to_string(), event["seq"].as_u64()));
+    Some(events)
+}
+
+fn types(events: &[Value]) -> String {
+    events.iter().map(|event| event["type"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
+    let Some(events) = replay("qwen-code") else { return };
+    let (asks, end) = ("run.started attention.requested attention.timeout", "run.finished progress.status");
+    let runs = format!("{asks} tool.requested tool.completed {end}");
+    let unfinished = "run.started tool.requested progress.status run.cancelled";
+    assert_eq!(types(&events), format!("session.started {runs} {asks} {end} {runs} {unfinished} session.ended"));
+    // After an approval in the terminal, the call's hooks have no `prompt_id`.
+    assert!(events[13..19].iter().all(|event| event["run"].as_str().unwrap().ends_with("#2")));
+    assert_eq!((&events[17]["cause"], &events[18]["cause"]), (&events[16]["id"], &events[13]["id"]));
+}
+
+#[test]
+fn payloads_recorded_from_gemini_cli_are_linked_without_ids() {
+    let Some(events) = replay("gemini-cli") else { return };
+    let expected = "session.started run.started tool.requested tool.completed run.finished session.ended \
+                    session.started run.started tool.requested attention.requested attention.resolved tool.completed \
+                    run.finished run.started tool.requested run.finished session.ended";
+    assert_eq!(types(&events), expected);
+    for (effect, cause) in [(3, 2), (4, 1), (9, 8), (10, 9), (11, 8), (15, 13)] {
+        assert_eq!(events[effect]["cause"], events[cause]["id"]);
+    }
+    let question =
+        json!({"kind": "permission", "prompt": "Confirm Shell Command — touch b.txt", "respond_via": ["oob"]});
+    assert_eq!((&events[9]["subject"], &events[9]["data"]), (&"run_shell_command".into(), &question));
+}
+
+#[test]
+fn qwen_code_and_gemini_cli_reveal_no_content_at_metadata_and_no_secret_at_redacted() {
+    let private = "PRIVATE password=hunter2";
+    let error = json!({"error": {"type": private, "message": private}});
+    let details = json!({"title": private, "command": private});
+    for (agent, input) in [
+        ("gemini-cli", hook("AfterTool", json!({"tool_name": "t", "tool_response": error}))),
+        ("gemini-cli", hook("AfterAgent", json!({"prompt_response": private}))),
+        ("gemini-cli", hook("Notification", json!({"notification_type": "ToolPermission", "details": details}))),
+        ("qwen-code", hook("TodoCreated", json!({"todo_id": "1", "todo_content": private}))),
+        ("qwen-code", hook("StopFailure", json!({"error": "unknown", "error_details": private}))),
+    ] {
+        let setup = Setup::new(agent);
+        ["--capture=metadata", "--capture=redacted"].iter().for_each(|level| setup.run(&input, &[level]));
+        let events: Vec<String> = setup.events().iter().map(Value::to_string).collect();
+        let (metadata, redacted) = (&events[0], events.last().unwrap());
+        assert!(
+            !metadata.contains("PRIVATE") && redacted.contains("PRIVATE") && !redacted.contains("hunter2"),
+            "{events:?}"
+        );
+    }
+}
+
+#[test]
+fn install_writes_each_agents_file_with_its_unit_of_time() {
+    let home = Home::new();
+    let install = |agent: &str, wait: &str, file: &str| {
+        let mut install = home.aep_relay(&["hook", "install", agent, wait, "--no-check"]);
+        assert!(install.output().unwrap().status.success());
+        serde_json::from_slice::<Value>(&fs::read(home.0.join(file)).unwrap()).unwrap()["hooks"].take()
+    };
+    for (wait, timeout) in [("--wait=55s", 61), ("--wait=20m", 1_206_000)] {
+        let hooks = install("qwen-code", wait, ".qwen/settings.json");
+        assert_eq!(hooks["PermissionRequest"][0]["hooks"][0]["timeout"], timeout);
+    }
+    let hooks = install("gemini-cli", "--wait=55s", ".gemini/settings.json");
+    assert!(hooks["BeforeTool"].is_array() && hooks["PreToolUse"].is_null(), "{hooks}");
+    for (agent, file) in [("qwen-code", ".qwen/settings.json"), ("gemini-cli", ".gemini/settings.json")] {
+        assert!(home.aep_relay(&["hook", "uninstall", agent]).output().unwrap().status.success());
+        assert_eq!(fs::read_to_string(home.0.join(file)).unwrap(), "{}\n");
+    }
+}

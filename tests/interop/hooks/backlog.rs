@@ -1,0 +1,169 @@
+//! The backlog: events that wait in a file while the relay is down, hangs or refuses.
+
+use std::os::unix::fs::PermissionsExt;
+
+use super::team::team_setup;
+use super::*;
+
+const KEPT: &str = "unsent events are kept";
+
+fn call(number: usize) -> Value {
+    hook("PreToolUse", json!({"tool_name": "Bash", "tool_use_id": number.to_string()}))
+}
+
+fn in_session(session: &str, mut input: Value) -> Value {
+    input["session_id"] = session.into();
+    input
+}
+
+/// Returns a setup whose relay is down, with `count` events in its backlog.
+fn setup_with_backlog(count: usize) -> Setup {
+    let mut setup = Setup::new("codex");
+    setup.relay.kill();
+    (0..count).for_each(|number| setup.start(&call(number), &[]).expect_no_decision(KEPT));
+    setup
+}
+
+/// Returns a backlog file in the format of version 1.
+fn backlog_file(events: impl Iterator<Item = String>) -> String {
+    let lines = events.map(|event| format!("{:08x} {event}\n", crc32fast::hash(event.as_bytes())));
+    format!("aep-relay hook backlog 1\n{}", lines.collect::<String>())
+}
+
+fn sequence_numbers(events: &[Value]) -> Vec<u64> {
+    events.iter().map(|event| event["seq"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn concurrent_hooks_send_the_backlog_once_and_in_order_also_for_sessions_that_have_ended() {
+    let mut setup = setup_with_backlog(0);
+    let start_all = |setup: &Setup| (0..8).map(|number| setup.start(&call(number), &[])).collect::<Vec<_>>();
+    start_all(&setup).into_iter().for_each(|hook| hook.expect_no_decision(KEPT));
+    let prompt = hook("UserPromptSubmit", json!({"prompt": format!("the token is {TOKEN}")}));
+    for input in [prompt, hook("SessionEnd", json!({}))] {
+        setup.start(&in_session("ended", input), &["--capture=full"]).expect_no_decision(KEPT);
+    }
+    let path = setup.backlog().unwrap();
+    let stored = fs::read_to_string(&path).unwrap();
+    assert!(stored.contains("the token is ") && !stored.contains(TOKEN), "{stored}");
+    assert_eq!(
+        [&path, path.parent().unwrap()].map(|path| fs::metadata(path).unwrap().permissions().mode() & 0o77),
+        [0, 0]
+    );
+
+    setup.restart(|options| {
+        options.env("AEP_MAX_BATCH", 3);
+    });
+    let mut live = Sse::subscribe(&setup.relay, &[("filter", r#"{"session":"s"}"#)]);
+    start_all(&setup).into_iter().for_each(|hook| assert_eq!(hook.finish(), ["", ""]));
+    setup.run(&hook("Stop", json!({})), &[]);
+    let received: Vec<Value> = (0..=16).map(|_| live.message().json()).collect();
+    assert_eq!(sequence_numbers(&received), Vec::from_iter(0..=16));
+    let ended: Vec<Value> = setup.events().into_iter().filter(|event| event["session"] == "ended").collect();
+    assert_eq!((sequence_numbers(&ended), setup.backlog()), (vec![0, 1, 2], None));
+}
+
+#[test]
+fn hooks_that_time_out_on_a_frozen_relay_keep_their_events_and_a_background_process_sends_them() {
+    let setup = Setup::new("codex");
+    setup.relay.signal("STOP");
+    let hooks: Vec<Hook> = (0..4).map(|number| setup.start(&call(number), &["--timeout=2s"])).collect();
+    hooks.into_iter().for_each(|hook| hook.expect_no_decision(KEPT));
+    setup.relay.signal("CONT");
+    wait_until("the backlog is sent", || setup.backlog().is_none());
+    assert_eq!(sequence_numbers(&setup.events()), [0, 1, 2, 3]);
+}
+
+#[test]
+fn a_question_from_the_backlog_arrives_expired_and_before_a_new_question() {
+    let mut setup = Setup::new("codex");
+    setup.relay.kill();
+    setup.start(&permission("unreachable"), &["--wait=1h"]).expect_no_decision("does not answer");
+    setup.start(&permission("in the terminal"), &["--wait=0"]).expect_no_decision(KEPT);
+    setup.start(&hook("PostToolUse", json!({"tool_name": "Bash"})), &[]).expect_no_decision(KEPT);
+
+    setup.restart(|options| {
+        options.env("AEP_VALIDATE", "strict");
+    });
+    let mut live = Sse::subscribe(&setup.relay, &[]);
+    let waiting = setup.start(&permission("new"), &[]);
+    let events: Vec<Value> = (0..6).map(|_| live.message().json()).collect();
+    assert_eq!(sequence_numbers(&events), [0, 1, 2, 3, 4, 5]);
+    for [question, end] in events[..4].as_chunks().0 {
+        assert_eq!(question["data"]["expires_at"].as_str().unwrap(), question["time"]);
+        assert_eq!((&end["type"], &end["subject"]), (&"attention.resolved".into(), &question["id"]));
+    }
+    assert_eq!(events[1]["data"]["respond_via"], json!(["oob"]), "the agent went on to ask in its terminal");
+    setup.answer(&events[5], &json!({"option": "allow"}));
+    assert_eq!(waiting.output()["decision"]["behavior"], "allow");
+    setup.assert_schemas();
+}
+
+#[test]
+fn a_full_backlog_drops_its_oldest_events_and_reports_how_many() {
+    let mut setup = setup_with_backlog(1);
+    let data = json!({"padding": "x".repeat(64 << 10)}).to_string();
+    let path = setup.backlog().unwrap();
+    fs::write(&path, backlog_file((0..128).map(|seq| event("old", seq).data(&data).build()))).unwrap();
+    setup.start(&call(1), &[]).expect_no_decision("the backlog reached 8 MiB; oldest events dropped: 33");
+    assert!(fs::metadata(&path).unwrap().len() < 7 << 20);
+
+    setup.restart(|_| {});
+    setup.run(&call(2), &[]);
+    let (old, own): (Vec<Value>, Vec<Value>) = setup.events().into_iter().partition(|event| event["session"] == "old");
+    assert_eq!(sequence_numbers(&old), Vec::from_iter(33..128));
+    assert_eq!(own[0]["data"], json!({"error": {"type": "backlog_full"}, "code": "hook-events-lost", "count": 33}));
+    crate::schemas::assert_valid(&[own[0].to_string()]);
+}
+
+#[test]
+fn a_damaged_backlog_is_reported_and_its_intact_events_are_sent() {
+    type Damage = fn(&str) -> String;
+    let cases: [(Damage, &[u64], &str); 6] = [
+        (|_| String::new(), &[3, 4], "backlog_damaged"),
+        (|text| text[..text.len() - 20].to_owned(), &[0, 1, 3, 4], "backlog_damaged"),
+        (|text| text.replacen("Bash", "Bosh", 1), &[1, 2, 3, 4], "backlog_damaged"),
+        (|text| text.replacen("hook backlog", "\0\0\0", 1), &[0, 1, 2, 3, 4], "backlog_damaged"),
+        (|text| text.replacen("backlog 1", "backlog 2", 1), &[3, 4], "backlog_unreadable"),
+        (|text| format!("\u{feff}{}", text.replace('\n', "\r\n")), &[0, 1, 2, 3], ""),
+    ];
+    for (damage, expected, reported) in cases {
+        let mut setup = setup_with_backlog(3);
+        let path = setup.backlog().unwrap();
+        let damaged = damage(&fs::read_to_string(&path).unwrap());
+        fs::write(&path, &damaged).unwrap();
+        setup.restart(|_| {});
+        let [_, errors] = setup.start(&call(3), &[]).finish();
+        assert_eq!(errors.contains(path.to_str().unwrap()), !reported.is_empty(), "{errors}");
+        let events = setup.events();
+        assert_eq!((sequence_numbers(&events).as_slice(), setup.backlog()), (expected, None));
+        assert_eq!(events[events.len() - 2]["data"]["error"]["type"].as_str().unwrap_or_default(), reported);
+        let set_aside = fs::read_to_string(path.with_extension("unreadable")).ok();
+        assert_eq!(set_aside, (reported == "backlog_unreadable").then_some(damaged));
+    }
+}
+
+#[test]
+fn a_wrong_token_keeps_events_and_a_forbidden_event_does_not_block_the_others() {
+    let setup = team_setup("codex", "publish = [{ type = 'tool.*' }]");
+    let run = |token: &str, input: Value| Hook::start(setup.command(&[]).env("AEP_TOKEN", token), &input.to_string());
+    for input in [call(0), hook("Stop", json!({})), call(2)] {
+        run("wrong", input).expect_no_decision(KEPT);
+    }
+    run("team-secret", call(3)).expect_no_decision("dropped one run.finished event, because the relay refused it");
+    assert_eq!((sequence_numbers(&setup.events()), setup.backlog()), (vec![0, 2, 3], None));
+}
+
+#[test]
+fn events_and_questions_that_cannot_be_stored_are_still_published() {
+    let mut setup = setup_with_backlog(1);
+    let path = setup.backlog().unwrap();
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    setup.restart(|_| {});
+    setup.start(&call(1), &[]).expect_no_decision("cannot keep events");
+    assert_eq!(sequence_numbers(&setup.events()), [1]);
+    let (waiting, question) = setup.ask(&permission("ls"), &[]);
+    setup.answer(&question, &json!({"option": "allow"}));
+    assert!(waiting.finish()[0].contains(r#""behavior":"allow""#));
+}

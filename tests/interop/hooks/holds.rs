@@ -1,0 +1,57 @@
+//! `--wait-unattended`: a question waits only if a client that may answer it holds it.
+
+use super::team::team_setup;
+use super::*;
+
+const UNATTENDED: &[&str] = &["--wait=1h", "--wait-unattended=2s"];
+
+/// Connects with the scoped token of [`team_setup`].
+fn scoped_socket(setup: &Setup) -> tungstenite::WebSocket<std::net::TcpStream> {
+    let address = setup.relay.address();
+    let stream = std::net::TcpStream::connect(address).unwrap();
+    let (mut socket, _) =
+        tungstenite::client(format!("ws://{address}/socket?access_token=team-secret"), stream).unwrap();
+    socket.send(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#.into()).unwrap();
+    socket.read().unwrap();
+    socket
+}
+
+fn respond_to(question: &Value, id: &str) -> EventBuilder {
+    command("control.attention.respond", "s").id(id).text("subject", question["id"].as_str().unwrap())
+}
+
+fn hold(question: &Value) -> EventBuilder {
+    respond_to(question, "hold").field("hold", "true").data(r#"{"answer":{}}"#)
+}
+
+#[test]
+fn a_question_goes_to_the_terminal_if_only_readers_watch() {
+    let setup = team_setup("codex", "read = true");
+    let mut reader = scoped_socket(&setup);
+    let (waiting, question) = setup.ask(&permission("ls"), UNATTENDED);
+    assert_eq!(question["data"]["needs_hold"], true);
+    reader.send(hold(&question).build().into()).unwrap();
+    assert!(reader.read().unwrap().to_text().unwrap().contains("unauthorized"));
+    waiting.expect_no_decision("no watch page or notifier is there");
+    assert_eq!(setup.types(), ["attention.requested", "attention.timeout"]);
+    assert_eq!(setup.events()[1]["data"]["respond_via"], json!(["oob"]));
+    setup.assert_schemas();
+}
+
+#[test]
+fn a_held_question_outlasts_an_unheld_one_and_a_grant_for_holds_cannot_answer() {
+    let setup = team_setup("codex", "command = [{ session = 's', type = 'control.attention.respond', hold = true }]");
+    let mut notifier = scoped_socket(&setup);
+    let (held, question) = setup.ask(&permission("held"), UNATTENDED);
+    let allow = r#"{"answer":{"option":"allow"}}"#;
+    for command in
+        [hold(&question), hold(&question).id("disguised").data(allow), respond_to(&question, "a").data(allow)]
+    {
+        notifier.send(command.build().into()).unwrap();
+    }
+    assert!(notifier.read().unwrap().to_text().unwrap().contains("unauthorized"));
+    setup.start(&permission("not held"), UNATTENDED).expect_no_decision("no watch page or notifier is there");
+    setup.answer(&question, &json!({"option": "deny"}));
+    assert_eq!(held.output()["decision"]["behavior"], "deny");
+    crate::schemas::assert_valid(&[hold(&question).build()]);
+}

@@ -1,0 +1,44 @@
+//! Runs a test with a real coding agent in a network namespace that has nothing but loopback.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read};
+use std::net::TcpStream;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::support::skip;
+
+/// Runs the ignored test `name` in a new network namespace.
+pub fn run(name: &str) {
+    let isolated = |flags: &str, script: &str| {
+        let mut command = Command::new("unshare");
+        command.args([flags, "sh", "-c", &format!("ip link set lo up && {script}")]);
+        command
+    };
+    let works = |flags: &&str| isolated(flags, "true").output().is_ok_and(|output| output.status.success());
+    // Only root may create a network namespace without a user namespace.
+    let Some(flags) = ["-n", "-rn"].into_iter().find(works) else {
+        return skip("network namespaces", "install util-linux and iproute2, and run as root");
+    };
+    let mut test = isolated(flags, &format!(r#"exec "$0" --ignored --exact {name}"#));
+    let output = test.arg(std::env::current_exe().unwrap()).env("AEP_TEST_ISOLATED", "1").output().unwrap();
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
+}
+
+pub fn assert_isolated() {
+    assert!(std::env::var_os("AEP_TEST_ISOLATED").is_some(), "an agent must not run outside a network namespace");
+    assert_eq!(fs::read_to_string("/proc/net/route").unwrap().lines().skip(1).count(), 0, "there is a route out");
+}
+
+/// Reads the JSON body of a request to a scripted model.
+pub fn read_request(connection: &TcpStream) -> Value {
+    let mut reader = BufReader::new(connection);
+    let head = reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty());
+    let length =
+        head.filter_map(|line| line.to_lowercase().strip_prefix("content-length:")?.trim().parse().ok()).last();
+    let mut body = vec![0; length.unwrap_or(0)];
+    reader.read_exact(&mut body).unwrap();
+    serde_json::from_slice(&body).unwrap_or_default()
+}
