@@ -157,7 +157,7 @@ impl Reader {
     /// Starts delivery for a subscription that has been confirmed to its client.
     pub fn begin(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
         let Some(subscription) = self.consumers.begin(sub) else { return };
-        let conn = subscription.conn();
+        let (conn, has_replay) = (subscription.conn(), subscription.replay_turn().is_some());
         if subscription.ignores_last_event_id()
             && let Some(Binding::Stream(framing)) =
                 self.subscriptions().consumer(conn).map(|consumer| consumer.binding())
@@ -170,7 +170,10 @@ impl Reader {
             self.consumers.open_with_cursor(out, sub);
         }
         self.consumers.update_membership(out, sub);
-        self.continue_replay(out, sent, conn);
+        // Finding the next replay visits all subscriptions of the connection, which may have thousands.
+        if has_replay {
+            self.continue_replay(out, sent, conn);
+        }
     }
 
     fn continue_replay(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
