@@ -317,7 +317,7 @@ mod tests {
     }
 
     fn content(queue: &WriteQueue, blocks: &Blocks) -> Vec<u8> {
-        queue.parts(blocks).flatten().copied().collect()
+        queue.parts(blocks).collect::<Vec<_>>().concat()
     }
 
     fn push(queue: &mut WriteQueue, blocks: &mut Blocks, lane: u8, bytes: &[u8], mark: u64) {

@@ -122,13 +122,17 @@ impl BufferModel {
     }
 
     fn event(&self, position: Option<Position>, fingerprint: u8, bytes: usize) -> Event {
+        // The pattern repeats after 256 bytes, and copying is much faster than computing in an unoptimised build.
+        let period: Vec<u8> = (0..256).map(|at| (at * 31 + self.arrival) as u8).collect();
+        let mut raw = period.repeat(bytes.div_ceil(period.len()));
+        raw.truncate(bytes);
         Event {
             placement: position.or_else(|| self.held.last().and_then(|last| last.placement)),
             arrival: self.arrival,
             duplicate_arrival: 0,
             sequenced: position.is_some(),
             fingerprint: u128::from(fingerprint % 5) | u128::from(fingerprint) << 64,
-            raw: (0..bytes).map(|at| (at as u64 * 31 + self.arrival) as u8).collect(),
+            raw,
         }
     }
 
