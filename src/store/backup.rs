@@ -13,11 +13,13 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::LOCK;
 use super::directory::DataDirectory;
+use super::history::HISTORY_FILE;
 
 /// The session transport's database in a data directory.
 pub(crate) const DELIVERY_FILE: &str = "delivery.db";
 /// The device relay's database in a data directory.
 pub(crate) const ACCOUNTS_FILE: &str = "accounts.db";
+const DATABASES: [&str; 3] = [DELIVERY_FILE, ACCOUNTS_FILE, HISTORY_FILE];
 
 /// How long to wait for a database that is locked, as during recovery after a crash.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +53,7 @@ pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn
 fn databases_in(source: &Path) -> Result<Vec<&'static str>, String> {
     let unreadable = |error| format!("cannot read {}: {error}; check --data-dir and its permissions", source.display());
     let mut names = Vec::new();
-    for name in [DELIVERY_FILE, ACCOUNTS_FILE] {
+    for name in DATABASES {
         names.extend(source.join(name).try_exists().map_err(unreadable)?.then_some(name));
     }
     if names.is_empty() {
@@ -66,7 +68,7 @@ fn databases_in(source: &Path) -> Result<Vec<&'static str>, String> {
 /// Refuses a target that holds a database, or a leftover journal that SQLite would apply to the copy.
 fn check_unused(target: &Path) -> Result<(), String> {
     let files = |name| ["", "-wal", "-journal"].map(|suffix| target.join(format!("{name}{suffix}")));
-    match [DELIVERY_FILE, ACCOUNTS_FILE].into_iter().flat_map(files).find(|path| path.exists()) {
+    match DATABASES.into_iter().flat_map(files).find(|path| path.exists()) {
         Some(path) => Err(format!("{} already exists; back up to a new directory", path.display())),
         None => Ok(()),
     }

@@ -17,6 +17,7 @@ mod directory;
 mod error;
 mod file;
 mod handle;
+pub(crate) mod history;
 pub(crate) mod leased;
 mod postgres;
 pub mod push;

@@ -1,0 +1,57 @@
+//! Adds events to the newest segment. These functions must run inside [`HistoryDatabase::write`].
+
+use rusqlite::params;
+
+use super::rows::{EventPlace, HistoryResult, IncomingEvent};
+use super::{HistoryDatabase, index};
+
+/// The bytes that an event takes in its segment in addition to its JSON text.
+pub(super) const ROW_BYTES: u64 = 40;
+
+impl HistoryDatabase {
+    /// Gives an event the next arrival number and stores it. Returns false if it is a duplicate, which takes only the
+    /// number. `now_ms` is the time of day.
+    pub(crate) fn append(&mut self, event: &IncomingEvent<'_>, now_ms: u64) -> HistoryResult<bool> {
+        let arrival = self.bounds.last + 1;
+        if !self.unindexed.contains_key(event.session) {
+            self.open_session(event, arrival)?;
+        }
+        self.rotate_segment(arrival, now_ms)?;
+        let (Some(open), Some(segment)) = (self.unindexed.get_mut(event.session), self.segments.values().next_back())
+        else {
+            unreachable!("the session and the segment have just been opened");
+        };
+        if index::is_duplicate(&self.connection, open, event, self.bounds.removed)? {
+            self.skip_to(arrival);
+            return Ok(false);
+        }
+        let (session, is_sequenced) = (open.session(), event.position.is_some());
+        let (placement @ (epoch, seq), id) = (event.position.unwrap_or(session.highest), session.id.cast_signed());
+        let IncomingEvent { identity, time_ms, json, .. } = *event;
+        let values = params![arrival.cast_signed(), id, epoch, seq, is_sequenced, identity, time_ms, json];
+        self.connection.prepare_cached(&segment.insert)?.execute(values)?;
+        if !open.add(EventPlace { placement, arrival, is_sequenced, identity, time_ms }) {
+            self.bounds.disordered = arrival;
+        }
+        let is_full = open.is_full();
+        self.bounds.last = arrival;
+        self.segment_bytes += ROW_BYTES + json.len() as u64;
+        self.unchecked_bytes += ROW_BYTES + json.len() as u64;
+        if is_full {
+            self.index_session(event.session)?;
+        }
+        Ok(true)
+    }
+
+    /// Gives out the arrival numbers up to `arrival` without storing an event.
+    pub(crate) fn skip_to(&mut self, arrival: u64) {
+        self.bounds.last = self.bounds.last.max(arrival);
+        self.has_unsaved_bounds = true;
+    }
+
+    /// Records that events up to `arrival` may be missing, although retention has not removed them.
+    pub(crate) fn record_loss(&mut self, arrival: u64) {
+        self.bounds.erased = self.bounds.erased.max(arrival);
+        self.has_unsaved_bounds = true;
+    }
+}

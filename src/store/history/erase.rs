@@ -1,0 +1,61 @@
+//! Erases a session, so that neither its events nor its name remain in the database or its write-ahead log.
+//!
+//! `secure_delete` alone is not enough: when SQLite moves rows between pages, it leaves copies in their unused space.
+//! Rows of a segment never move, because they are only appended, and overwritten with zeros of the same length. The
+//! rows of `session` do move, so that table is rebuilt.
+
+use super::HistoryDatabase;
+use super::read::PlaceOrder;
+use super::rows::{HistoryError, HistoryResult, StoredSession};
+
+/// The events that one commit overwrites, which limits the growth of the write-ahead log.
+const STEP_EVENTS: u32 = if cfg!(test) { 3 } else { 512 };
+
+impl HistoryDatabase {
+    /// Erases a session. Returns whether it had stored events. After an error, part of it may be left.
+    pub(crate) fn erase(&mut self, name: &str) -> HistoryResult<bool> {
+        let session = self.read(|database| database.session(name))?;
+        if let Some(session) = &session {
+            self.overwrite_events(session)?;
+        }
+        self.write(|database| {
+            if let Some(session) = &session {
+                database.index_session(name)?;
+                database.connection.execute("DELETE FROM place WHERE session = ?1", [session.id.cast_signed()])?;
+                database.connection.execute("DELETE FROM session WHERE id = ?1", [session.id.cast_signed()])?;
+            }
+            database.names.get_mut().clear();
+            // The name of a session that retention has removed may be left too.
+            Ok(database.connection.execute_batch(
+                "CREATE TEMP TABLE remaining AS SELECT * FROM session;
+                 DELETE FROM session;
+                 INSERT INTO session SELECT * FROM remaining;
+                 DROP TABLE remaining;",
+            )?)
+        })?;
+        let is_blocked = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))?;
+        if is_blocked {
+            return Err(HistoryError::new("another process, such as a backup, is reading history.db"));
+        }
+        Ok(session.is_some_and(|session| session.events > 0))
+    }
+
+    fn overwrite_events(&mut self, session: &StoredSession) -> HistoryResult<()> {
+        let mut done = None;
+        loop {
+            done = self.write(|database| {
+                database.record_loss(session.last_arrival);
+                let places = database.places(session, PlaceOrder::After(done), i64::MAX, STEP_EVENTS)?;
+                for place in &places {
+                    let Some((first, _)) = database.segments.range(..=place.arrival).next_back() else { continue };
+                    let update = format!("UPDATE event_{first} SET json = zeroblob(length(json)) WHERE arrival = ?1");
+                    database.connection.prepare_cached(&update)?.execute([place.arrival.cast_signed()])?;
+                }
+                Ok(places.last().map(|place| place.key()))
+            })?;
+            if done.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! `history.db`: the activity relay's stored events (`docs/history.md`).
+//!
+//! Events are appended in order of arrival to *segments*, which are tables that are only ever dropped whole. The table
+//! `place` indexes them by session and position. Updating it with every commit would rewrite one page per session, so
+//! the newest entries wait in memory and are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds
+//! the part in memory from the newest events.
+//!
+//! Invariant: outside a transaction, the fields of [`HistoryDatabase`] agree with the file, unless `is_stale` is set.
+
+mod append;
+mod erase;
+mod index;
+mod read;
+mod retention;
+mod rows;
+mod schema;
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+
+use rusqlite::{Connection, params};
+
+use super::StoreError;
+use super::directory::{self, DataDirectory};
+use index::UnindexedSession;
+pub(crate) use read::PlaceOrder;
+pub(crate) use retention::RetentionLimits;
+use retention::SegmentTable;
+pub(crate) use rows::{
+    ArrivalBounds, EventPlace, HistoryError, HistoryResult, IncomingEvent, NO_PLACEMENT, Placement, ProcessRow,
+    StoredSession,
+};
+
+/// The database's name in the data directory.
+pub(crate) const HISTORY_FILE: &str = "history.db";
+const LOCK: &str = "history.lock";
+/// How many processes are remembered. A cursor of an earlier one gets a gap notice.
+const PROCESSES_MAX: i64 = 1024;
+/// Each segment has two statements for reading.
+const CACHED_STATEMENTS: usize = 320;
+
+/// The open database. One thread uses it.
+#[derive(Debug)]
+pub(crate) struct HistoryDatabase {
+    connection: Connection,
+    /// Declared after `connection`, so that it stays locked until the database is closed.
+    directory: DataDirectory,
+    limits: RetentionLimits,
+    bounds: ArrivalBounds,
+    /// Whether the next commit must write `bounds`, because they cannot be derived from the events.
+    has_unsaved_bounds: bool,
+    /// The processes that the next commit must record.
+    new_processes: Vec<ProcessRow>,
+    /// The segments by their lowest possible arrival number.
+    segments: BTreeMap<u64, SegmentTable>,
+    /// The bytes in the newest segment.
+    segment_bytes: u64,
+    /// The bytes appended since the file's size was last checked.
+    unchecked_bytes: u64,
+    unindexed: HashMap<Arc<str>, UnindexedSession>,
+    /// The keys of `unindexed`, by the arrival number that added each.
+    index_queue: BTreeMap<u64, Arc<str>>,
+    /// The bytes of the keys of `unindexed`.
+    unindexed_name_bytes: usize,
+    /// A cache of session names by id. `None` stands for an erased session.
+    names: RefCell<HashMap<u64, Option<Arc<str>>>>,
+    /// Set from a rollback until the fields have been loaded again.
+    is_stale: bool,
+    /// Whether a commit may not have reached the disk yet.
+    is_unsynced: bool,
+    #[cfg(test)]
+    fails_commits: bool,
+}
+
+impl HistoryDatabase {
+    /// Locks and opens the database in `path`, and creates both if they are missing.
+    pub(crate) fn open(path: &Path, limits: RetentionLimits) -> Result<Self, StoreError> {
+        let mut directory = DataDirectory::create_and_lock(path, LOCK)?;
+        let file = path.join(HISTORY_FILE);
+        directory::create_private(&file)?;
+        let connection = schema::open(&file, limits.log_bytes())?;
+        directory.watch(&file);
+        let mut database = Self::new(connection, directory, limits);
+        database.load().map_err(|error| schema::open_error(&file, error))?;
+        Ok(database)
+    }
+
+    fn new(connection: Connection, directory: DataDirectory, limits: RetentionLimits) -> Self {
+        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        Self {
+            connection,
+            directory,
+            limits,
+            bounds: ArrivalBounds::default(),
+            has_unsaved_bounds: false,
+            new_processes: Vec::new(),
+            segments: BTreeMap::new(),
+            segment_bytes: 0,
+            unchecked_bytes: 0,
+            unindexed: HashMap::new(),
+            index_queue: BTreeMap::new(),
+            unindexed_name_bytes: 0,
+            names: RefCell::default(),
+            is_stale: true,
+            is_unsynced: false,
+            #[cfg(test)]
+            fails_commits: false,
+        }
+    }
+
+    /// Writes the relay's address to the lock file, for the error message of a second relay.
+    pub(crate) fn write_address(&self, address: &str) -> Result<(), StoreError> {
+        self.directory.write_address(address)
+    }
+
+    pub(crate) fn bounds(&self) -> ArrivalBounds {
+        self.bounds
+    }
+
+    /// Returns the bounds, unless they may include changes that were rolled back.
+    pub(crate) fn committed_bounds(&self) -> Option<ArrivalBounds> {
+        Some(self.bounds).filter(|_| !self.is_stale)
+    }
+
+    /// Loads the fields from the file. The time that this takes does not depend on the number of stored events.
+    fn load(&mut self) -> rusqlite::Result<()> {
+        let select = "SELECT last_arrival, removed_until, erased_until, disordered_until, indexed_until FROM state";
+        let indexed_until;
+        (self.bounds, indexed_until) = self.connection.query_row(select, [], |row| {
+            let number = |column| rows::unsigned(row, column);
+            let bounds =
+                ArrivalBounds { last: number(0)?, removed: number(1)?, erased: number(2)?, disordered: number(3)? };
+            Ok((bounds, number(4)?))
+        })?;
+        self.names.get_mut().clear();
+        self.load_segments()?;
+        self.begin_reading()?;
+        let unindexed = self.load_unindexed(indexed_until);
+        self.end_reading()?;
+        unindexed?;
+        self.is_stale = false;
+        Ok(())
+    }
+
+    /// Begins a transaction for several queries, which would otherwise each take and release a file lock.
+    fn begin_reading(&self) -> rusqlite::Result<()> {
+        self.run("BEGIN")
+    }
+
+    fn end_reading(&self) -> rusqlite::Result<()> {
+        if self.connection.is_autocommit() { Ok(()) } else { self.run("ROLLBACK") }
+    }
+
+    fn run(&self, statement: &str) -> rusqlite::Result<()> {
+        self.connection.prepare_cached(statement)?.execute([]).map(drop)
+    }
+
+    fn refresh(&mut self) -> rusqlite::Result<()> {
+        if self.is_stale {
+            self.end_reading()?;
+            self.load()?;
+        }
+        Ok(())
+    }
+
+    /// Runs queries in one transaction.
+    pub(crate) fn read<T>(&mut self, queries: impl FnOnce(&Self) -> HistoryResult<T>) -> HistoryResult<T> {
+        self.refresh()?;
+        self.begin_reading()?;
+        let result = queries(self);
+        self.end_reading()?;
+        result
+    }
+
+    /// Commits `changes`, or none of them. The commit survives the end of the process at once, and a power failure
+    /// after the next [`HistoryDatabase::sync`].
+    pub(crate) fn write<T>(&mut self, changes: impl FnOnce(&mut Self) -> HistoryResult<T>) -> HistoryResult<T> {
+        self.directory.check()?;
+        self.refresh()?;
+        self.run("BEGIN IMMEDIATE")?;
+        let result = changes(self).and_then(|value| self.commit().map(|()| value));
+        if result.is_err() {
+            self.is_stale = true;
+            // If this fails, `refresh` tries again.
+            let _unfinished = self.end_reading();
+        }
+        result
+    }
+
+    fn commit(&mut self) -> HistoryResult<()> {
+        if self.has_unsaved_bounds {
+            let ArrivalBounds { last, removed, erased, disordered } = self.bounds;
+            let update = "UPDATE state SET last_arrival = ?1, removed_until = ?2, erased_until = ?3, \
+                          disordered_until = ?4, indexed_until = ?5";
+            let numbers = [last, removed, erased, disordered, self.indexed_until()].map(u64::cast_signed);
+            self.connection.prepare_cached(update)?.execute(numbers)?;
+        }
+        for ProcessRow { id, cores, keys, began_after, is_imported } in &self.new_processes {
+            let [id, key0, key1, began_after] = [*id, keys.0, keys.1, *began_after].map(u64::cast_signed);
+            let insert = "INSERT INTO process VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
+            self.connection.execute(insert, params![id, cores, key0, key1, began_after, is_imported])?;
+            self.connection.execute("DELETE FROM process WHERE number <= last_insert_rowid() - ?1", [PROCESSES_MAX])?;
+        }
+        #[cfg(test)]
+        if self.fails_commits {
+            return Err(HistoryError::new("the test makes commits fail"));
+        }
+        self.run("COMMIT")?;
+        self.new_processes.clear();
+        (self.has_unsaved_bounds, self.is_unsynced) = (false, true);
+        Ok(())
+    }
+
+    /// Writes all commits to the disk, so that they survive a power failure.
+    pub(crate) fn sync(&mut self) -> HistoryResult<()> {
+        if self.is_unsynced {
+            let checkpoint = "PRAGMA wal_checkpoint(PASSIVE)";
+            let counts = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(1)?, row.get::<_, i64>(2)?));
+            let (logged, copied) = self.connection.query_row(checkpoint, [], counts)?;
+            // A backup that is reading the file holds the checkpoint back.
+            self.is_unsynced = copied < logged;
+        }
+        Ok(())
+    }
+
+    /// Returns the processes that have used the database, oldest first.
+    pub(crate) fn processes(&self) -> HistoryResult<Vec<ProcessRow>> {
+        let select = "SELECT id, cores, key0, key1, began_after, is_imported FROM process ORDER BY number";
+        let mut statement = self.connection.prepare(select)?;
+        let processes = statement.query_map([], |row| {
+            let number = |column| rows::unsigned(row, column);
+            let (keys, began_after) = ((number(2)?, number(3)?), number(4)?);
+            Ok(ProcessRow { id: number(0)?, cores: row.get(1)?, keys, began_after, is_imported: row.get(5)? })
+        })?;
+        Ok(processes.collect::<rusqlite::Result<_>>()?)
+    }
+
+    /// Records a process with the next commit that succeeds, so that the relay can start on a full disk.
+    pub(crate) fn add_process(&mut self, process: ProcessRow) {
+        self.new_processes.push(process);
+    }
+
+    /// Creates a database without a file.
+    #[cfg(test)]
+    pub(crate) fn in_memory(limits: RetentionLimits) -> Self {
+        let connection = Connection::open_in_memory().unwrap();
+        schema::prepare(&connection, 0, limits.log_bytes()).unwrap();
+        let mut database = Self::new(connection, DataDirectory::placeholder(), limits);
+        database.load().unwrap();
+        database
+    }
+
+    /// Drops what is held in memory, as a crash does.
+    #[cfg(test)]
+    pub(crate) fn forget_memory(&mut self) {
+        self.new_processes.clear();
+        self.fails_commits = false;
+        self.load().unwrap();
+    }
+
+    /// Makes every commit fail, or succeed again.
+    #[cfg(test)]
+    pub(crate) fn fail_commits(&mut self, fails: bool) {
+        self.fails_commits = fails;
+    }
+}

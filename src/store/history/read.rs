@@ -1,0 +1,208 @@
+//! The queries of `history.db`. They return only events that retention has not removed.
+
+use std::cmp::Reverse;
+use std::ops::Bound;
+use std::sync::{Arc, LazyLock};
+
+use rusqlite::{OptionalExtension, params};
+
+use super::HistoryDatabase;
+use super::rows::{EventPlace, HistoryResult, Placement, StoredSession, unsigned};
+
+/// The cache of names is emptied when it has this many.
+const CACHED_NAMES_MAX: usize = 16 << 10;
+/// Longer names are not cached.
+const CACHED_NAME_BYTES_MAX: usize = 256;
+
+/// The part of a session to read, by the [`EventPlace::key`] of its events.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum PlaceOrder {
+    /// The events above this key, or all, in ascending order.
+    After(Option<(Placement, u64)>),
+    /// The events below this key, or all, in descending order.
+    Before(Option<(Placement, u64)>),
+}
+
+/// Receives an event's session id, its place and its JSON text. Returns whether to continue.
+type SegmentVisitor<'a> = dyn FnMut(u64, EventPlace, &[u8]) -> rusqlite::Result<bool> + 'a;
+
+/// Returns whether an event's text has been overwritten by an erasure.
+fn is_erased(json: &[u8]) -> bool {
+    json.first().is_none_or(|first| *first == 0)
+}
+
+impl HistoryDatabase {
+    /// Returns the summary of a session.
+    pub(crate) fn session(&self, name: &str) -> HistoryResult<Option<StoredSession>> {
+        let session = match self.unindexed.get(name) {
+            Some(open) => Some(open.session().clone()),
+            None => self.session_row(name)?,
+        };
+        Ok(session.map(|session| self.without_removed(session)).transpose()?)
+    }
+
+    /// Returns up to `count` session names in order, starting at `from`.
+    pub(crate) fn names(&self, from: Bound<&str>, count: u32) -> HistoryResult<Vec<Arc<str>>> {
+        let (select, from) = match from {
+            Bound::Excluded(from) => ("SELECT name FROM session WHERE name > ?1 ORDER BY name LIMIT ?2", from),
+            Bound::Included(from) => ("SELECT name FROM session WHERE name >= ?1 ORDER BY name LIMIT ?2", from),
+            Bound::Unbounded => return self.names(Bound::Included(""), count),
+        };
+        let mut statement = self.connection.prepare_cached(select)?;
+        let names = statement.query_map(params![from, count], |row| row.get(0))?;
+        Ok(names.collect::<rusqlite::Result<_>>()?)
+    }
+
+    /// Returns the last arrival number and the name of up to `count` sessions, highest first. They are those below
+    /// `before` whose name `admits` accepts, and that may have an event with a `time` up to `until_ms`.
+    pub(crate) fn latest_sessions(
+        &self,
+        before: u64,
+        until_ms: i64,
+        count: usize,
+        admits: &mut dyn FnMut(&str) -> bool,
+    ) -> HistoryResult<Vec<(u64, Arc<str>)>> {
+        let select = "SELECT last_arrival, name FROM session INDEXED BY session_by_last_arrival \
+                      WHERE last_arrival < ?1 AND last_arrival > ?2 AND earliest_ms <= ?3 ORDER BY last_arrival DESC";
+        let mut statement = self.connection.prepare_cached(select)?;
+        let mut rows = statement.query([clamped(before), self.bounds.removed.cast_signed(), until_ms])?;
+        let mut found = Vec::new();
+        while found.len() < count
+            && let Some(row) = rows.next()?
+        {
+            let name: Arc<str> = row.get(1)?;
+            if !self.unindexed.contains_key(&name) && admits(&name) {
+                found.push((unsigned(row, 0)?, name));
+            }
+        }
+        let open = self.unindexed.values().map(|open| open.session());
+        let open = open.filter(|open| open.last_arrival < before && open.earliest_ms <= until_ms && admits(&open.name));
+        found.extend(open.map(|open| (open.last_arrival, Arc::clone(&open.name))));
+        found.sort_unstable_by_key(|(arrival, _)| Reverse(*arrival));
+        found.truncate(count);
+        Ok(found)
+    }
+
+    /// Returns the next `count` places of a session whose `time` is at most `until_ms`.
+    pub(crate) fn places(
+        &self,
+        session: &StoredSession,
+        order: PlaceOrder,
+        until_ms: i64,
+        count: u32,
+    ) -> HistoryResult<Vec<EventPlace>> {
+        static SELECT: LazyLock<[String; 2]> = LazyLock::new(|| {
+            [(">", "ASC"), ("<", "DESC")].map(|(beyond, order)| {
+                format!(
+                    "SELECT {} FROM place WHERE session = ?1 AND (epoch, seq, arrival) {beyond} (?2, ?3, ?4) \
+                     AND arrival > ?5 AND time_ms <= ?6 ORDER BY epoch {order}, seq {order}, arrival {order} LIMIT ?7",
+                    EventPlace::COLUMNS
+                )
+            })
+        });
+        let (is_descending, from) = match order {
+            PlaceOrder::After(key) => (false, key.unwrap_or(((i64::MIN, 0), 0))),
+            PlaceOrder::Before(key) => (true, key.unwrap_or(((i64::MAX, i64::MAX), u64::MAX))),
+        };
+        let ((epoch, seq), arrival) = from;
+        let (id, removed) = (session.id.cast_signed(), self.bounds.removed.cast_signed());
+        let mut statement = self.connection.prepare_cached(&SELECT[usize::from(is_descending)])?;
+        let values = [id, epoch, seq, clamped(arrival), removed, until_ms, count.into()];
+        let mut places = statement.query_map(values, EventPlace::of_row)?.collect::<rusqlite::Result<Vec<_>>>()?;
+        let is_beyond = |place: &EventPlace| if is_descending { place.key() < from } else { place.key() > from };
+        places.extend(self.waiting(session).iter().filter(|place| is_beyond(place) && place.time_ms <= until_ms));
+        places.sort_by_key(EventPlace::key);
+        if is_descending {
+            places.reverse();
+        }
+        places.truncate(count as usize);
+        Ok(places)
+    }
+
+    /// Returns the first `count` places of a session with an arrival number in `(after, until]`, in order of arrival.
+    /// This reads the session's whole index.
+    pub(crate) fn places_arrived(
+        &self,
+        session: &StoredSession,
+        (after, until): (u64, u64),
+        count: u32,
+    ) -> HistoryResult<Vec<EventPlace>> {
+        static SELECT: LazyLock<String> = LazyLock::new(|| {
+            let condition = "session = ?1 AND arrival > ?2 AND arrival <= ?3";
+            format!("SELECT {} FROM place WHERE {condition} ORDER BY arrival LIMIT ?4", EventPlace::COLUMNS)
+        });
+        let values = [session.id.cast_signed(), clamped(after.max(self.bounds.removed)), clamped(until), count.into()];
+        let mut statement = self.connection.prepare_cached(&SELECT)?;
+        let mut places = statement.query_map(values, EventPlace::of_row)?.collect::<rusqlite::Result<Vec<_>>>()?;
+        places.extend(self.waiting(session).iter().filter(|place| place.arrival > after && place.arrival <= until));
+        places.truncate(count as usize);
+        Ok(places)
+    }
+
+    fn waiting(&self, session: &StoredSession) -> &[EventPlace] {
+        self.unindexed.get(&session.name).map_or(&[], |open| open.waiting())
+    }
+
+    /// Passes an event's JSON text to `visit`. Returns `None` if the event is not stored.
+    pub(crate) fn event<T>(&self, arrival: u64, visit: impl FnOnce(&[u8]) -> T) -> HistoryResult<Option<T>> {
+        let Some((_, segment)) = self.segments.range(..=arrival).next_back() else { return Ok(None) };
+        let mut statement = self.connection.prepare_cached(&segment.select_one)?;
+        let found = statement.query_row([arrival.cast_signed()], |row| {
+            Ok(Some(row.get_ref(0)?.as_blob()?).filter(|json| !is_erased(json)).map(visit))
+        });
+        Ok(found.optional()?.flatten())
+    }
+
+    /// Visits the session name, place and JSON text of the events with an arrival number in `(after, until]`, until
+    /// `visit` returns false. An erased event has no session. Returns whether all were visited.
+    pub(crate) fn scan(
+        &self,
+        (after, until): (u64, u64),
+        visit: &mut dyn FnMut(Option<&str>, EventPlace, &[u8]) -> bool,
+    ) -> HistoryResult<bool> {
+        Ok(self.scan_segments(after, until, &mut |id, place, json| {
+            let name = if is_erased(json) { None } else { self.name_of(id)? };
+            Ok(visit(name.as_deref(), place, json))
+        })?)
+    }
+
+    pub(super) fn scan_segments(
+        &self,
+        after: u64,
+        until: u64,
+        visit: &mut SegmentVisitor<'_>,
+    ) -> rusqlite::Result<bool> {
+        let first = self.segments.range(..=after).next_back().map_or(0, |(first, _)| *first);
+        for (_, segment) in self.segments.range(first..).take_while(|(first, _)| **first <= until) {
+            let mut statement = self.connection.prepare_cached(&segment.select_range)?;
+            let mut rows = statement.query([clamped(after), clamped(until)])?;
+            while let Some(row) = rows.next()? {
+                if !visit(unsigned(row, 6)?, EventPlace::of_row(row)?, row.get_ref(7)?.as_blob()?)? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    pub(super) fn name_of(&self, id: u64) -> rusqlite::Result<Option<Arc<str>>> {
+        let mut names = self.names.borrow_mut();
+        if let Some(name) = names.get(&id) {
+            return Ok(name.clone());
+        }
+        let mut statement = self.connection.prepare_cached("SELECT name FROM session WHERE id = ?1")?;
+        let name: Option<Arc<str>> = statement.query_row([id.cast_signed()], |row| row.get(0)).optional()?;
+        if names.len() >= CACHED_NAMES_MAX {
+            names.clear();
+        }
+        if name.as_ref().is_none_or(|name| name.len() <= CACHED_NAME_BYTES_MAX) {
+            names.insert(id, name.clone());
+        }
+        Ok(name)
+    }
+}
+
+/// Converts a bound on arrival numbers, which may come from a client.
+fn clamped(arrival: u64) -> i64 {
+    i64::try_from(arrival).unwrap_or(i64::MAX)
+}

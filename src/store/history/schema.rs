@@ -1,0 +1,130 @@
+//! The tables and settings of `history.db`. `PRAGMA user_version` counts the migrations that have been applied.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, ErrorCode};
+
+use crate::store::StoreError;
+
+pub(super) const PAGE_BYTES: u64 = 8192;
+/// How long a write waits for another process's lock before it fails.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Never change a released migration. Add another.
+const MIGRATIONS: &[&str] = &["
+    CREATE TABLE state (
+        last_arrival INTEGER NOT NULL,
+        removed_until INTEGER NOT NULL,
+        erased_until INTEGER NOT NULL,
+        disordered_until INTEGER NOT NULL,
+        indexed_until INTEGER NOT NULL
+    ) STRICT;
+    INSERT INTO state VALUES (0, 0, 0, 0, 0);
+    CREATE TABLE process (
+        number INTEGER PRIMARY KEY,
+        id INTEGER NOT NULL,
+        cores INTEGER NOT NULL,
+        key0 INTEGER NOT NULL,
+        key1 INTEGER NOT NULL,
+        began_after INTEGER NOT NULL,
+        is_imported INTEGER NOT NULL
+    ) STRICT;
+    CREATE TABLE segment (first_arrival INTEGER PRIMARY KEY, closes_ms INTEGER NOT NULL) STRICT;
+    CREATE TABLE session (
+        id INTEGER PRIMARY KEY,
+        name TEXT NOT NULL UNIQUE,
+        agent INTEGER NOT NULL,
+        events INTEGER NOT NULL,
+        first_arrival INTEGER NOT NULL,
+        last_arrival INTEGER NOT NULL,
+        earliest_ms INTEGER NOT NULL,
+        lowest_epoch INTEGER NOT NULL,
+        lowest_seq INTEGER NOT NULL,
+        highest_epoch INTEGER NOT NULL,
+        highest_seq INTEGER NOT NULL,
+        removed_epoch INTEGER,
+        removed_seq INTEGER,
+        removed_unsequenced INTEGER,
+        is_disordered INTEGER NOT NULL
+    ) STRICT;
+    CREATE INDEX session_by_first_arrival ON session (first_arrival);
+    CREATE INDEX session_by_last_arrival ON session (last_arrival);
+    CREATE TABLE place (
+        session INTEGER NOT NULL,
+        epoch INTEGER NOT NULL,
+        seq INTEGER NOT NULL,
+        arrival INTEGER NOT NULL,
+        is_sequenced INTEGER NOT NULL,
+        identity INTEGER NOT NULL,
+        time_ms INTEGER NOT NULL,
+        PRIMARY KEY (session, epoch, seq, arrival)
+    ) STRICT, WITHOUT ROWID;
+"];
+
+/// The columns of a segment's table, which is named `event_` and its first arrival number.
+pub(super) const SEGMENT_COLUMNS: &str = "(
+    arrival INTEGER PRIMARY KEY,
+    session INTEGER NOT NULL,
+    epoch INTEGER NOT NULL,
+    seq INTEGER NOT NULL,
+    is_sequenced INTEGER NOT NULL,
+    identity INTEGER NOT NULL,
+    time_ms INTEGER NOT NULL,
+    json BLOB NOT NULL
+) STRICT";
+
+/// Opens or creates the file, and migrates it to the newest schema. The write-ahead log is copied into the file
+/// whenever it has `log_bytes`.
+pub(super) fn open(path: &Path, log_bytes: u64) -> Result<Connection, StoreError> {
+    let store_error = |error| open_error(path, error);
+    let connection = Connection::open(path).map_err(store_error)?;
+    // A file that is refused must stay as it is.
+    let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
+    connection.set_db_config(no_checkpoint, true).map_err(store_error)?;
+    let version = connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(store_error)?;
+    let newest = MIGRATIONS.len() as i64;
+    if version > newest {
+        return Err(StoreError::Newer(path.to_owned(), version, newest));
+    }
+    prepare(&connection, version, log_bytes).map_err(store_error)?;
+    connection.set_db_config(no_checkpoint, false).map_err(store_error)?;
+    Ok(connection)
+}
+
+pub(super) fn open_error(path: &Path, error: rusqlite::Error) -> StoreError {
+    match error.sqlite_error_code() {
+        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
+            StoreError::Damaged(path.to_owned(), error.to_string())
+        }
+        _ => StoreError::File(path.to_owned(), error),
+    }
+}
+
+/// Applies the settings, and the migrations after `version`.
+pub(super) fn prepare(connection: &Connection, version: i64, log_bytes: u64) -> rusqlite::Result<()> {
+    connection.busy_timeout(BUSY_TIMEOUT)?;
+    if version == 0 {
+        connection.execute_batch(&format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL"))?;
+    }
+    // `secure_delete` overwrites freed pages, and `temp_store` keeps stored text out of temporary files.
+    connection.execute_batch(&format!(
+        "PRAGMA journal_mode = WAL;
+         PRAGMA synchronous = NORMAL;
+         PRAGMA secure_delete = ON;
+         PRAGMA temp_store = MEMORY;
+         PRAGMA cache_size = -8192;
+         PRAGMA wal_autocheckpoint = {};
+         PRAGMA journal_size_limit = {};",
+        log_bytes / PAGE_BYTES,
+        2 * log_bytes
+    ))?;
+    for (step, next) in MIGRATIONS.iter().zip(1..).skip(usize::try_from(version).unwrap_or(0)) {
+        let transaction = connection.unchecked_transaction()?;
+        transaction.execute_batch(step)?;
+        transaction.pragma_update(None, "user_version", next)?;
+        transaction.commit()?;
+    }
+    Ok(())
+}

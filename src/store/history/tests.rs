@@ -1,0 +1,172 @@
+//! Checks the database against a list of what was appended, through crashes, failed commits, retention and erasure.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::*;
+
+const LIMITS: RetentionLimits = RetentionLimits { bytes: 1 << 30, age: Duration::from_millis(6400) };
+
+/// A directory that is removed on drop.
+struct TemporaryDirectory(PathBuf);
+
+impl TemporaryDirectory {
+    fn new() -> Self {
+        Self(std::env::temp_dir().join(format!("aep-history-{}", uuid::Uuid::new_v4())))
+    }
+
+    fn contents(&self) -> Vec<u8> {
+        fs::read_dir(&self.0).unwrap().flat_map(|file| fs::read(file.unwrap().path()).unwrap()).collect()
+    }
+}
+
+impl Drop for TemporaryDirectory {
+    fn drop(&mut self) {
+        let _missing = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn append(database: &mut HistoryDatabase, session: &str, seq: i64, json: &str, now_ms: u64) -> HistoryResult<bool> {
+    let position = Some((0, seq));
+    let event = IncomingEvent { session, agent: 1, position, identity: seq, time_ms: seq, json: json.as_bytes() };
+    database.keep_up(now_ms)?;
+    database.write(|database| database.append(&event, now_ms))
+}
+
+/// Returns the `seq` of a session's events, read two at a time.
+fn seqs(
+    database: &HistoryDatabase,
+    session: &StoredSession,
+    order: fn(Option<(Placement, u64)>) -> PlaceOrder,
+) -> Vec<i64> {
+    let (mut seqs, mut last) = (Vec::new(), None);
+    loop {
+        let places = database.places(session, order(last), i64::MAX, 2).unwrap();
+        let Some(place) = places.last() else { return seqs };
+        last = Some(place.key());
+        for place in places {
+            let text = database.event(place.arrival, <[u8]>::to_vec).unwrap().unwrap();
+            assert_eq!(text, format!("{}:{}", session.name, place.placement.1).as_bytes());
+            seqs.push(place.placement.1);
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+
+    #[test]
+    fn queries_return_what_was_committed_and_not_removed(
+        steps in prop::collection::vec((0..40_u8, 0..4_usize, 0..60_i64), 1..200),
+    ) {
+        let (mut database, mut now_ms) = (HistoryDatabase::in_memory(LIMITS), 0);
+        // The arrival number of each stored event, by session and `seq`.
+        let mut model: BTreeMap<(String, i64), u64> = BTreeMap::new();
+        let mut next = 0;
+        for (action, session, seq) in steps {
+            let name = format!("s{session}");
+            // Two of the sessions stay in order.
+            next += 1;
+            let seq = if session < 2 { next } else { seq };
+            now_ms += 60;
+            match action {
+                0 => database.forget_memory(),
+                1 => _ = database.tidy().unwrap(),
+                2..=4 => database.enforce_limits(now_ms).unwrap(),
+                5 => {
+                    let had_events = model.extract_if(.., |(of, _), _| *of == name).count() > 0;
+                    prop_assert_eq!(database.erase(&name), Ok(had_events));
+                }
+                6 => {
+                    database.fail_commits(true);
+                    prop_assert!(append(&mut database, &name, seq, "lost", now_ms).is_err());
+                    database.fail_commits(false);
+                }
+                // A repeat of a removed event may or may not be recognized.
+                _ if append(&mut database, &name, seq, &format!("{name}:{seq}"), now_ms).unwrap() => {
+                    prop_assert_eq!(model.insert((name, seq), database.bounds().last), None);
+                }
+                _ => prop_assert!(model.contains_key(&(name, seq)) || database.bounds().removed > 0),
+            }
+            database.read(|database| {
+                model.retain(|_, arrival| *arrival > database.bounds().removed);
+                let mut latest = Vec::new();
+                for name in (0..4).map(|session| format!("s{session}")) {
+                    let own = || model.iter().filter(|((of, _), _)| *of == name);
+                    let mut expected: Vec<i64> = own().map(|((_, seq), _)| *seq).collect();
+                    latest.extend(own().map(|(_, arrival)| (*arrival, Arc::from(&*name))).max());
+                    let Some(session) = database.session(&name)? else {
+                        assert_eq!(expected, [0_i64; 0]);
+                        continue;
+                    };
+                    assert_eq!(session.events, expected.len() as u64);
+                    assert_eq!(seqs(database, &session, PlaceOrder::After), expected);
+                    expected.reverse();
+                    assert_eq!(seqs(database, &session, PlaceOrder::Before), expected);
+                }
+                latest.sort_unstable_by(|one, other| other.cmp(one));
+                let mut listed = database.latest_sessions(u64::MAX, i64::MAX, 9, &mut |_| true)?;
+                listed.retain(|(arrival, _)| *arrival > database.bounds().removed);
+                assert_eq!(listed, latest);
+                Ok(())
+            }).unwrap();
+        }
+    }
+}
+
+#[test]
+fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
+    let (directory, limits) = (TemporaryDirectory::new(), RetentionLimits { bytes: 2 << 20, ..LIMITS });
+    let mut database = HistoryDatabase::open(&directory.0, limits).unwrap();
+    let name = |session: i64| format!("name-{session:03}-of-a-session-{}", "n".repeat(100));
+    for seq in 0..3500 {
+        let session = seq * 7 % 300;
+        let padding = if seq % 97 == 0 { 20_000 } else { seq as usize % 700 };
+        let text = format!("secret-{session:03} {} secret-{session:03}", "x".repeat(padding));
+        append(&mut database, &name(session), seq, &text, 0).unwrap();
+        if seq % 100 == 0 {
+            assert!(directory.contents().len() as u64 <= limits.bytes, "after {seq} events");
+        }
+    }
+    assert!(database.bounds().removed > 0 && database.size().unwrap().1 > limits.bytes / 2);
+    let has = |contents: &[u8], text: String| memchr::memmem::find(contents, text.as_bytes()).is_some();
+    for session in (0..300).step_by(23) {
+        assert!(has(&directory.contents(), format!("secret-{session:03}")));
+        assert_eq!(database.erase(&name(session)), Ok(true));
+        let contents = directory.contents();
+        assert!(!has(&contents, format!("secret-{session:03}")) && !has(&contents, format!("name-{session:03}")));
+    }
+}
+
+#[test]
+fn a_lower_size_limit_shrinks_the_file() {
+    let directory = TemporaryDirectory::new();
+    let mut database = HistoryDatabase::open(&directory.0, RetentionLimits { bytes: 8 << 20, ..LIMITS }).unwrap();
+    (0..400).for_each(|seq| _ = append(&mut database, "s", seq, &"x".repeat(10_000), 0).unwrap());
+    drop(database);
+    let mut database = HistoryDatabase::open(&directory.0, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
+    database.enforce_limits(0).unwrap();
+    assert_eq!(database.session("s").unwrap().unwrap().highest, (0, 399));
+    drop(database);
+    assert!(directory.contents().len() <= 1 << 20);
+}
+
+#[test]
+fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
+    let directory = TemporaryDirectory::new();
+    let open = || HistoryDatabase::open(&directory.0, LIMITS);
+    let database = open().unwrap();
+    assert!(matches!(open(), Err(StoreError::Locked(..))));
+    database.connection.pragma_update(None, "user_version", 2).unwrap();
+    drop(database);
+    assert!(matches!(open(), Err(StoreError::Newer(_, 2, 1))));
+    let (file, damaged) = (directory.0.join(HISTORY_FILE), vec![b'x'; 20_000]);
+    fs::remove_dir_all(&directory.0).and_then(|()| fs::create_dir(&directory.0)).unwrap();
+    fs::write(&file, &damaged).unwrap();
+    assert!(matches!(open(), Err(StoreError::Damaged(..))));
+    assert_eq!(fs::read(file).unwrap(), damaged);
+}
