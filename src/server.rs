@@ -10,6 +10,7 @@ mod cluster;
 mod devices;
 mod embedded;
 mod failover;
+mod history;
 mod io_uring;
 mod manager;
 mod preflight;
@@ -52,6 +53,7 @@ use crate::sessions::mail::SessionMail;
 use admin::{ADMIN, AdminEngine};
 use devices::{ACCOUNTS, DeviceThreads, OpenDevices, PUSH};
 use failover::{Failover, LEASE, LeaseThread};
+use history::HISTORY;
 use reload::{ConfigReloader, RELOAD};
 use sessions::{STORE, SessionCores};
 use shutdown::ShutdownControl;
@@ -77,6 +79,8 @@ struct StartedRelay {
     reloader: Arc<ConfigReloader>,
     /// The store thread. It ends after the cores, once it has written all queued changes.
     store: Option<JoinHandle<()>>,
+    /// The history thread, or else the thread that deletes old snapshots. It ends after the cores.
+    history: Option<JoinHandle<()>>,
     lease: Option<LeaseThread>,
     devices: Option<DeviceThreads>,
     cluster: cluster::ClusterMembership,
@@ -105,6 +109,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let metrics = create_metrics(&config);
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = OpenDevices::open(&config, &metrics)?;
+    let history = history::open(&config)?;
     let mut failover = Failover::open(&config)?;
     let manager = manager::ServiceManager::of(&config);
     let [passed, admin_sockets] = manager.sockets()?;
@@ -140,7 +145,15 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
         None => builder.build().map(Leased::Always).collect(),
     });
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
-    let (mut relays, snapshot) = create_relays(&config, &metrics);
+    let (mut relays, shared, snapshot) = create_relays(&config, &metrics);
+    let history = match (history, &config.snapshot) {
+        (Some(database), _) => {
+            let port = (bound.address(), bound.poster());
+            Some(history::start(database, &config, (&mut relays, &shared), port, &metrics)?)
+        }
+        (None, Some(path)) => Some(snapshot::remove_copies_on_erasure(path, &mut relays)?),
+        (None, None) => None,
+    };
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
     let (mut relays, mut inquiries) = (relays.into_iter(), inquiries.into_iter());
@@ -162,7 +175,20 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     cluster.await_refill();
     shutdown.vitals.enter(LifePhase::Serving);
     log_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
-    Ok(StartedRelay { engine, cluster, reloader, store, lease, devices, admin, shutdown, snapshot, watchdog, _renewal })
+    Ok(StartedRelay {
+        engine,
+        cluster,
+        reloader,
+        store,
+        history,
+        lease,
+        devices,
+        admin,
+        shutdown,
+        snapshot,
+        watchdog,
+        _renewal,
+    })
 }
 
 /// Binds the configured address, or adopts the sockets that the service manager passed.
@@ -206,6 +232,7 @@ fn create_metrics(config: &Config) -> Metrics {
         (config.limits.devices.on, PUSH),
         (config.admin.is_some(), ADMIN),
         (config.cluster.is_some(), CLUSTER),
+        (config.history.is_some(), HISTORY),
         (config.uses_lease(), LEASE),
         (true, RELOAD),
     ];
@@ -230,22 +257,24 @@ struct SnapshotTarget {
     shared: Arc<Shared>,
 }
 
-/// Creates each core's activity relay, and restores the snapshot if there is one.
-fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Option<SnapshotTarget>) {
+/// Creates each core's activity relay, and restores the snapshot if there is one. A stored history takes over the
+/// events of the snapshot.
+fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>, Option<SnapshotTarget>) {
+    let buffers_path = config.snapshot.as_ref().filter(|_| config.history.is_none());
     let shared = Arc::new(Shared::new(config.limits.clone(), config.cores, config.full_access().is_some()));
     let (sender, directories) = unbounded();
     let relay = |core: u16| {
         let mut relay = Relay::new(CoreId(core), Arc::clone(&shared), metrics.core(usize::from(core)));
-        if config.snapshot.is_some() {
+        if buffers_path.is_some() {
             relay.owner_mut().leave_to(sender.clone());
         }
         relay
     };
     let mut relays: Vec<Relay> = (0..).take(config.cores).map(relay).collect();
-    if let Some(path) = &config.snapshot {
+    if let Some(path) = buffers_path {
         snapshot::load(path, &mut relays, &shared.counts.lapsed_claims);
     }
-    (relays, config.snapshot.clone().map(|path| SnapshotTarget { path, directories, shared }))
+    (relays, Arc::clone(&shared), config.snapshot.clone().map(|path| SnapshotTarget { path, directories, shared }))
 }
 
 /// Logs the version, address, main limits and enabled features.
@@ -257,6 +286,7 @@ fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAd
         ("auth", config.auth.is_some()),
         ("metrics", config.metrics),
         ("admin", config.admin.is_some()),
+        ("history", config.history.is_some()),
         ("snapshot", config.snapshot.is_some()),
         ("cluster", config.cluster.is_some()),
         ("sessions", limits.sessions),
@@ -291,10 +321,12 @@ impl StartedRelay {
     /// Blocks until the cores have been told to stop and have drained. Then writes the snapshot, closes the databases
     /// and stops the other threads.
     fn wait(self) -> ShutdownReport {
-        let Self { engine, cluster, store, lease, devices, admin, snapshot, watchdog, .. } = self;
+        let Self { engine, cluster, store, history, lease, devices, admin, snapshot, watchdog, .. } = self;
         let outcome = engine.join();
         drop(lease);
         cluster.leave();
+        // A panic of this thread has already been reported.
+        history.map(JoinHandle::join);
         let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared }| {
             snapshot::save(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
         });

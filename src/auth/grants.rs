@@ -33,11 +33,12 @@ impl TokenGrants {
                 "publish" => GrantList::parse_filters(value).map(|list| activity.publish = list),
                 "read" => GrantList::parse_read(value).map(|list| activity.read = list),
                 "command" => GrantList::parse_filters(value).map(|list| activity.command = list),
+                "erase" => GrantList::parse_erase(value).map(|list| activity.erase = list),
                 "inspect" => {
                     value.text.parse().map(|on| inspect = on).map_err(|_| "this grant must be true or false".to_owned())
                 }
                 "tenant" => tenant_grant(value).map(|grant| tenants = grant),
-                _ => Err("unknown grant; use publish, read, command, inspect or tenant".to_owned()),
+                _ => Err("unknown grant; use publish, read, command, erase, inspect or tenant".to_owned()),
             };
             parsed.map_err(|problem| format!("{}: {problem}", excerpt(member.name)))?;
         }

@@ -53,6 +53,8 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
     match *command {
         #[cfg(feature = "client")]
         Subcommand::Hook(ref command) => client::hook::run(command, config),
+        #[cfg(feature = "client")]
+        Subcommand::Erase(ref command) => client::erase::run(command, config, &mut io::stdout()),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
         Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
     }

@@ -102,6 +102,16 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write to its data directory. Check free disk space and file ownership."
+      - alert: AepRelayHistoryNotWritten
+        expr: increase(aep_relay_history_write_errors_total[5m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its history, so it refuses publishers. Check free disk space and the log."
+      - alert: AepRelayHistoryNotRead
+        expr: increase(aep_relay_history_read_errors_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot read part of its history. Check the log, and restore a backup if history.db is damaged."
       - alert: AepRelayDeadLetters
         expr: increase(aep_relay_session_dead_letters_total[10m]) > 0
         labels: { severity: warning }

@@ -170,6 +170,26 @@ tests:
             exp_annotations: { summary: "r cannot write to its data directory. Check free disk space and file ownership." }
   - interval: 1m
     input_series:
+      - { series: 'aep_relay_history_write_errors_total{job="aep-relay", instance="r"}', values: 0x10 1x20 }
+    alert_rule_test:
+      - { alertname: AepRelayHistoryNotWritten, eval_time: 10m }
+      - alertname: AepRelayHistoryNotWritten
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r cannot write its history, so it refuses publishers. Check free disk space and the log." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_history_read_errors_total{job="aep-relay", instance="r"}', values: 0x10 1x20 }
+    alert_rule_test:
+      - { alertname: AepRelayHistoryNotRead, eval_time: 10m }
+      - alertname: AepRelayHistoryNotRead
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r cannot read part of its history. Check the log, and restore a backup if history.db is damaged." }
+  - interval: 1m
+    input_series:
       - { series: 'aep_relay_session_dead_letters_total{job="aep-relay", instance="r"}', values: 7x10 8x20 }
     alert_rule_test:
       - { alertname: AepRelayDeadLetters, eval_time: 10m }

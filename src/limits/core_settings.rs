@@ -19,11 +19,15 @@ pub(crate) const LONG_FRAMES_BYTES_MAX: usize = 8 << 20;
 /// The compression state of one connection. Compressed output that the socket has not accepted counts as backlog
 /// instead.
 const COMPRESSED_CONNECTION_BYTES: usize = 128;
+/// The memory of the history thread: SQLite's cache, the index entries that wait to be written, and cached names.
+const HISTORY_BYTES: usize = 64 << 20;
 
 /// The values of the settings that were added after [`Limits`] was released.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CoreSettings {
+    /// Whether activity events are kept on disk.
+    pub(crate) history: bool,
     /// Whether SSE streams and WebSockets are compressed for clients that offer it.
     pub(crate) compression: bool,
     /// Shared compressors per core. Further groups of consumers get events compressed without history.
@@ -41,6 +45,7 @@ pub struct CoreSettings {
 impl Default for CoreSettings {
     fn default() -> Self {
         Self {
+            history: false,
             compression: false,
             compressors_max: 32,
             write_delay: Duration::ZERO,
@@ -74,6 +79,9 @@ impl AllLimits {
                 CORE_COMPRESSION_BYTES + LONG_FRAMES_BYTES_MAX + COMPRESSOR_BYTES * self.core.compressors_max;
             let connections = COMPRESSED_CONNECTION_BYTES * self.released.connections_max;
             budget.items.push(("compression", per_core.saturating_mul(cores).saturating_add(connections)));
+        }
+        if self.core.history {
+            budget.items.push(("history", HISTORY_BYTES));
         }
         if self.sessions && !self.core.session_dedup_window.is_zero() {
             budget.items.push(("deduplication of tracked events", self.core.session_dedup_bytes_max));

@@ -44,6 +44,8 @@ pub use client::{ClientAction, ClientCommand, Publication, Steering, TailFrom, T
 pub use command::CliCommand;
 pub(crate) use command::arguments::{CommandArguments, Subcommand};
 #[cfg(feature = "client")]
+pub(crate) use command::erase::EraseCommand;
+#[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;
 pub use database::DatabaseUrl;
@@ -77,6 +79,7 @@ use command::scope::SettingScope;
 use failover::{FailoverSettings, SESSION_DATABASE};
 use files::{FileReader, ReadFiles};
 use setting::{Setting, Settings};
+use table::history::{HISTORY, HistorySettings};
 use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_limit_rows, rows};
 use unknown::UnknownVariables;
 
@@ -148,6 +151,7 @@ pub struct Config {
     pub limits: Limits,
     pub(crate) core_settings: CoreSettings,
     pub(crate) cluster: Option<ClusterSettings>,
+    pub(crate) history: Option<HistorySettings>,
     pub(crate) failover: FailoverSettings,
     pub(crate) tls: TlsSettings,
     /// The `[auth]` table. Even an empty one turns authentication on.
@@ -334,6 +338,7 @@ impl Config {
             admin,
             admin_token,
             cluster: table::cluster::resolve(&settings)?,
+            history: table::history::resolve(&settings)?,
             failover,
             io_uring: io_uring(&settings)?,
             tls: table::tls::resolve(&settings)?,
@@ -468,12 +473,15 @@ impl Config {
         let (sessions, devices) = (self.limits.sessions, self.limits.devices.on);
         let condition = match row.flag {
             "host" | "port" if self.socket.is_some() => "with --listen",
-            "data-dir" if !sessions && !devices => "without --sessions or --devices",
-            "data-dir" | "sessions" | "devices" => return None,
+            "data-dir" if !sessions && !devices && self.history.is_none() => {
+                "without --history, --sessions or --devices"
+            }
+            "data-dir" | "history" | "sessions" | "devices" => return None,
             "store-name" | "lease-time" if self.uses_lease() => return None,
             "store-name" | "lease-time" => "without AEP_SESSION_DATABASE_URL or --device-failover",
             flag if flag.starts_with("admin-") && self.admin.is_none() => "without --admin",
             _ if row.heading == table::cluster::CLUSTER && self.cluster.is_none() => "without --cluster-url",
+            _ if row.heading == HISTORY && self.history.is_none() => "without --history",
             _ if row.heading == SESSIONS && !sessions => "without --sessions",
             _ if row.heading == DEVICES && !devices => "without --devices",
             _ => return None,
@@ -626,7 +634,8 @@ fn bounds(
     // A write queue default of 0 is raised to its minimum, whatever the share.
     let devices = DeviceLimits { on: devices, waiting_bytes_max, ..defaults.devices };
     let defaults = Limits { sessions, devices, body_bytes_max, connections_max, write_queue_bytes_max: 0, ..defaults };
-    resolve_limit_rows(settings, AllLimits { released: defaults, core: CoreSettings::default() }, cores, scaled)
+    let core = CoreSettings { history: settings.switch("history", false)?, ..CoreSettings::default() };
+    resolve_limit_rows(settings, AllLimits { released: defaults, core }, cores, scaled)
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
+use crate::limits::CORES_MAX;
 use crate::protocol::owners::Owners;
 
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -165,7 +166,33 @@ impl CursorTags {
     }
 }
 
-/// A numbering of events: that of one process and the processes whose snapshots it continues, or that of a NATS stream.
+/// An earlier process whose events are in the stored history.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoredProcess {
+    pub(crate) id: u64,
+    pub(crate) owners: Owners,
+    /// The history lacks the process's events above this arrival number, as after a power failure.
+    pub(crate) end: u64,
+    /// Whether its events came from a snapshot, and were renumbered as [`imported_range`] describes.
+    pub(crate) is_imported: bool,
+}
+
+impl StoredProcess {
+    /// Returns the id of the cursors whose entries are arrival numbers of the stored history.
+    fn current_id(self) -> u64 {
+        self.id ^ u64::from(self.is_imported)
+    }
+}
+
+/// Returns the range `(after, until]` of stored arrival numbers that replaces one number of a snapshot, which each core
+/// may have used.
+pub(crate) fn imported_range(arrival: u64) -> (u64, u64) {
+    let until = arrival.saturating_mul(CORES_MAX as u64).min(1 << 62);
+    (until.saturating_sub(CORES_MAX as u64), until)
+}
+
+/// A numbering of events: that of one process and the processes whose snapshots or stored history it continues, or that
+/// of a NATS stream.
 #[derive(Debug, Clone)]
 pub struct CursorTimeline {
     /// Includes this relay's tag, if it has one.
@@ -173,6 +200,8 @@ pub struct CursorTimeline {
     owners: Owners,
     /// The ids and owners of earlier processes, oldest first.
     predecessors: Vec<(u64, Owners)>,
+    /// The earlier processes of a stored history, which take the place of `predecessors`.
+    stored: Vec<StoredProcess>,
     /// Whether other relays, with any number of cores, use the same id and the same keys for their owners.
     is_shared: bool,
     /// Added to a cursor's entry, this gives this relay's arrival number.
@@ -186,7 +215,16 @@ impl CursorTimeline {
     /// Returns the timeline of a single relay. Only the low 48 bits of `id` are used.
     pub(crate) fn of_process(id: u64, owners: Owners) -> Self {
         let (id, _) = split_tag(id);
-        Self { id, owners, predecessors: Vec::new(), is_shared: false, offset: 0, unseen: 0, tags: None }
+        Self {
+            id,
+            owners,
+            predecessors: Vec::new(),
+            stored: Vec::new(),
+            is_shared: false,
+            offset: 0,
+            unseen: 0,
+            tags: None,
+        }
     }
 
     /// Returns the timeline of a relay that has read a NATS stream from after the cursor entry `unseen`.
@@ -205,6 +243,22 @@ impl CursorTimeline {
     pub(crate) fn continuing(&self, mut predecessors: Vec<(u64, Owners)>) -> Self {
         predecessors.drain(..predecessors.len().saturating_sub(PREDECESSORS_MAX));
         Self { predecessors, ..self.clone() }
+    }
+
+    /// Returns this timeline as the continuation of a stored history.
+    pub(crate) fn continuing_stored(&self, stored: Vec<StoredProcess>) -> Self {
+        Self { stored, ..self.clone() }
+    }
+
+    /// Returns `start`, with a cursor from an imported snapshot replaced by its equivalent in the stored history.
+    pub(crate) fn translated(&self, start: &CursorStart) -> CursorStart {
+        let CursorStart::After(cursor) = start else { return start.clone() };
+        let (id, _) = split_tag(cursor.timeline);
+        let Some(process) = self.stored.iter().find(|process| process.is_imported && process.id == id) else {
+            return start.clone();
+        };
+        let arrivals = cursor.arrivals.iter().map(|entry| imported_range(*entry).1).collect();
+        CursorStart::After(StreamCursor { timeline: process.current_id(), arrivals })
     }
 
     /// Returns the ids and owners of all processes, oldest first.
@@ -240,7 +294,10 @@ impl CursorTimeline {
     pub(crate) fn resolve(&self, cursor: &StreamCursor) -> Option<Arc<ResumePoint>> {
         let cores = cursor.arrivals.len();
         let (timeline, tag) = split_tag(cursor.timeline);
-        let (_, owners) = self.processes().find(|(id, _)| *id == timeline)?;
+        let (owners, end) = match self.processes().find(|(id, _)| *id == timeline) {
+            Some((_, owners)) => (owners, u64::MAX),
+            None => self.stored.iter().rfind(|stored| stored.current_id() == timeline).map(|at| (at.owners, at.end))?,
+        };
         if !self.is_shared && owners.cores() != cores {
             return None;
         }
@@ -249,13 +306,13 @@ impl CursorTimeline {
         if tags.is_some_and(|tags| !tags.accepts(tag, highest)) {
             return None;
         }
-        let local = |entry: u64| entry.saturating_add(self.offset);
+        let local = |entry: u64| entry.min(end).saturating_add(self.offset);
         Some(Arc::new(ResumePoint {
             owners: Owners::with_keys(cores, owners.keys()),
             arrivals: cursor.arrivals.iter().copied().map(local).collect(),
             range: (local(lowest), local(highest)),
             has_same_owners: timeline == self.id() && cores == self.owners.cores(),
-            precedes_unseen: lowest < tags.map_or(self.unseen, |tags| tags.unseen),
+            precedes_unseen: highest > end || lowest < tags.map_or(self.unseen, |tags| tags.unseen),
         }))
     }
 }
@@ -285,7 +342,7 @@ impl ResumePoint {
         own.map_or(self.range, |own| (*own, *own))
     }
 
-    /// Returns whether the consumer has missed events that this relay never saw.
+    /// Returns whether the consumer has missed events that this relay never saw, or has seen some that it lost.
     pub(crate) fn precedes_unseen(&self) -> bool {
         self.precedes_unseen
     }

@@ -40,6 +40,8 @@ pub enum ActivityEndpoint {
     Connections,
     /// `GET /history`
     History,
+    /// `DELETE /history`
+    Erase,
 }
 
 pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
@@ -78,7 +80,7 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
     Path {
         pattern: "/history",
         label: metrics::Endpoint::Other,
-        methods: &[("GET", Auth::Token, ActivityEndpoint::History)],
+        methods: &[("GET", Auth::Token, ActivityEndpoint::History), ("DELETE", Auth::Token, ActivityEndpoint::Erase)],
     },
 ];
 
@@ -87,8 +89,8 @@ pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -
     let grants = ActivityGrants::of(principal);
     match endpoint {
         ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
-        // The grants that it needs depend on the query, so `HistoryRequest::parse` checks them.
-        ActivityEndpoint::History => None,
+        // The grants that these need depend on the query, so their handlers check them.
+        ActivityEndpoint::History | ActivityEndpoint::Erase => None,
         ActivityEndpoint::Stream => grants.read.is_empty().then_some(AccessRefusal::NotGranted(NO_READ)),
         ActivityEndpoint::Socket => grants
             .is_empty()

@@ -6,6 +6,7 @@
 //! - A WebSocket that waits for a reply is resumed only after the reply has been queued.
 
 pub(crate) mod cluster;
+mod stored;
 
 use tracing::warn;
 
@@ -159,6 +160,9 @@ impl Relay {
     fn on_notice(&mut self, out: &mut dyn Outbox, from: CoreId, notice: RelayNotice) {
         match notice {
             RelayNotice::Cluster(mail) => self.on_cluster_mail(out, mail),
+            RelayNotice::Archive(mail) => self.on_archive_mail(out, mail),
+            RelayNotice::Unstored(receipt) => self.on_unstored(out, from, receipt),
+            RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
             RelayNotice::ClaimsLapsed(offer) => self.restore_claims(offer.to.1, offer.sessions),
             RelayNotice::Arrival(arrival) => self.reader.on_arrival(out.now(), from, arrival),
         }
@@ -187,7 +191,8 @@ impl Relay {
     /// Counts the evicted sessions that were still active, and logs a warning at most once a minute.
     pub(super) fn report_active_evictions(&mut self, out: &mut dyn Outbox) {
         let (now, count) = (out.now(), self.owner.take_active_evictions(out.now()));
-        if count == 0 {
+        // With a stored history, an eviction loses nothing.
+        if count == 0 || self.owner.has_archive() {
             return;
         }
         out.extra_metrics().active_sessions_evicted.add(count);

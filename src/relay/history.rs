@@ -21,6 +21,7 @@ use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::stream::{self, SubscriptionLimits};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::{self, ObjectWriter};
+use crate::wire::rfc3339;
 use crate::wire::url::Target;
 
 const LIMIT_DEFAULT: usize = 100;
@@ -30,7 +31,10 @@ const LIMIT_MAX: usize = 1000;
 const PAGE_BYTES: usize = 1 << 20;
 /// Queries that one core runs at a time, which limits their memory. Further requests wait.
 const RUNNING_MAX: usize = 8;
+/// How many arrival numbers `recent_cursor` precedes `cursor` by.
+const RECENT_EVENTS: u64 = 100_000;
 
+const UNTIL_RULE: &str = "until: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";
 const BEFORE_RULE: &str = "before: must be the `next` value of an earlier response to the same query";
 const BEFORE_EXPIRED: &str = "before: the relay has restarted since this value was made; request the first page again";
 
@@ -41,6 +45,9 @@ pub(super) struct HistoryRequest {
     limit: usize,
     publish: Option<GrantList>,
     subject: HistorySubject,
+    until_ms: Option<i64>,
+    /// Whether the relay keeps its history on disk.
+    is_stored: bool,
 }
 
 #[derive(Debug)]
@@ -68,6 +75,8 @@ impl HistoryRequest {
             Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().unwrap_or(LIMIT_MAX),
             Some(_) => return Err(bad_request("limit: must be a whole number, 0 or more")),
         };
+        let until_ms = parameter("until").map(|text| rfc3339::unix_ms(&text).ok_or_else(|| bad_request(UNTIL_RULE)));
+        let until_ms = until_ms.transpose()?;
         let before = parameter("before");
         let subject = match target.first_lossy("session") {
             Some(session) => {
@@ -87,7 +96,19 @@ impl HistoryRequest {
             grants.read.restrict(&mut filter, &mut ceiling);
         }
         let publish = grants.map(|grants| grants.publish.clone());
-        Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject })
+        Ok(Self {
+            filter: Arc::new(filter),
+            ceiling,
+            limit: limit.min(LIMIT_MAX),
+            publish,
+            subject,
+            until_ms,
+            is_stored: false,
+        })
+    }
+
+    pub(super) fn of_stored(self, is_stored: bool) -> Self {
+        Self { is_stored, ..self }
     }
 
     fn query(&self, owner: CoreId, owners: &Owners, offset: u64) -> HistoryQuery {
@@ -116,7 +137,15 @@ impl HistoryRequest {
             HistorySubject::Events(..) => (HistoryTarget::Nothing, 0),
         };
         let found = HistoryItems::default();
-        HistoryQuery { ceiling: self.ceiling, limit: self.limit, bytes_max, target, until: None, found }
+        HistoryQuery {
+            ceiling: self.ceiling,
+            limit: self.limit,
+            bytes_max,
+            target,
+            until: None,
+            until_ms: self.until_ms,
+            found,
+        }
     }
 }
 
@@ -127,6 +156,12 @@ fn parse_rank(text: &str) -> Option<(u64, u64)> {
 
 fn bad_request(detail: &'static str) -> Response {
     Refusal::new(HttpCode::BadRequest, detail).response(Vec::new())
+}
+
+/// Returns the response to a request that failed because of the disk.
+pub(super) fn unreadable() -> Response {
+    Refusal::new(HttpCode::Busy, "the relay cannot read its stored history; see its log")
+        .response(refusal::come_back_later())
 }
 
 /// A request whose queries have been sent to the owners.
@@ -238,7 +273,12 @@ fn response(running: RunningRequest) -> Response {
         HistorySubject::Sessions(_) => write_sessions(&mut body, &parts, request.limit, &timeline),
         HistorySubject::Events(..) => parts.iter().for_each(|part| write_events(&mut body, part, timeline.offset())),
     }
-    body.string("cursor", &timeline.cursor(parts.iter().map(|part| part.until.unwrap_or(0))).text());
+    let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
+    body.string("cursor", &timeline.cursor(arrivals()).text());
+    if request.is_stored {
+        let recent = timeline.cursor(arrivals().map(|arrival| arrival.saturating_sub(RECENT_EVENTS)));
+        body.string("recent_cursor", &recent.text());
+    }
     let fields = vec![("cache-control", Cow::Borrowed("no-store")), ("vary", Cow::Borrowed("accept-encoding"))];
     json_response(200, fields, body.finish())
 }

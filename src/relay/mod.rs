@@ -15,10 +15,12 @@
 //!
 //! The module does not access sockets, files or the system clock. The gateway handles authentication and CORS.
 
+pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
 pub(crate) mod cursor;
 pub(crate) mod endpoints;
+mod erase;
 pub(crate) mod error;
 pub mod event;
 pub(crate) mod exchange;
@@ -106,6 +108,8 @@ pub struct Relay {
     principals: ByConn<Arc<Principal>>,
     lists: ConnectionLists,
     histories: HistoryRequests,
+    /// The `DELETE /history` requests that wait for their owners.
+    erasures: usize,
     sent: RelayMailQueue,
     /// Commands read in this iteration. They are sent only after the core has handled the messages that had already
     /// arrived, so that the owners know of every claim that the senders can have seen.
@@ -144,6 +148,7 @@ impl Relay {
             parties: Parties::new(Arc::clone(&shared), Arc::clone(&metrics)),
             lists: ConnectionLists::new(Arc::clone(&shared)),
             histories: HistoryRequests::default(),
+            erasures: 0,
             sent: RelayMailQueue::new(),
             commands: RelayMailQueue::new(),
             deferred: VecDeque::new(),
@@ -236,10 +241,11 @@ impl Relay {
                 self.lists.ask(conn, ListRequest::Connections, None);
                 Verdict::Later
             }
+            ActivityEndpoint::Erase => self.erase(conn, request.target, principal),
             ActivityEndpoint::History => {
                 match HistoryRequest::parse(request.target, SubscriptionLimits::of(&self.shared.limits), principal) {
                     Ok(request) => {
-                        self.request_history(conn, request);
+                        self.request_history(conn, request.of_stored(self.owner.has_archive()));
                         Verdict::Later
                     }
                     Err(response) => Verdict::Respond(response),
@@ -515,6 +521,7 @@ impl Protocol for Relay {
             && self.inflow.is_empty()
             && self.lists.is_idle()
             && self.histories.is_idle()
+            && self.erasures == 0
             && self.reader.is_idle()
             && self.parties.is_idle()
             && self.deferred.is_empty()

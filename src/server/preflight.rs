@@ -12,6 +12,7 @@ use uuid::Uuid;
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::Config;
 use crate::store::backup::{ACCOUNTS_FILE, DELIVERY_FILE};
+use crate::store::history::HISTORY_FILE;
 
 /// Checks the data directory and the snapshot path. Returns a warning if the directory is unusable but not needed.
 pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
@@ -44,7 +45,9 @@ pub(super) fn check_sockets(config: &Config) -> Result<(), String> {
 fn databases(config: &Config) -> impl Iterator<Item = &'static str> {
     let has_accounts = config.limits.devices.on && config.database_url.is_none();
     let has_sessions = config.limits.sessions && config.session_database().is_none();
-    has_sessions.then_some(DELIVERY_FILE).into_iter().chain(has_accounts.then_some(ACCOUNTS_FILE))
+    let files =
+        [(has_sessions, DELIVERY_FILE), (has_accounts, ACCOUNTS_FILE), (config.history.is_some(), HISTORY_FILE)];
+    files.into_iter().filter_map(|(is_used, name)| is_used.then_some(name))
 }
 
 fn check_data_directory(config: &Config) -> Result<(), String> {

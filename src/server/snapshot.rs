@@ -10,6 +10,8 @@
 //! The file is written as `PATH.new`, synced and renamed. Startup verifies the checksum before it restores anything,
 //! and then renames the file to `PATH.read`, so that it is loaded only once. A killed process writes no snapshot.
 //!
+//! With `AEP_HISTORY`, startup moves the events into the database instead, and later snapshots hold only claims.
+//!
 //! `PATH.started` holds the id of the last process that started. If a snapshot does not include that process, the
 //! snapshot was put back and lacks that process's events, so its cursors must get a gap notice.
 
@@ -18,10 +20,13 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use crc32fast::Hasher;
+use crossbeam_channel::bounded;
 use tracing::{error, info, warn};
 
+use crate::engine::spawn;
 use crate::relay::lapsed_claims::{LapsedClaims, SavedClaims};
 use crate::relay::owner::Owner;
 use crate::relay::owner::snapshot::{self, SnapshotCounts};
@@ -38,29 +43,61 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Restores the snapshot, if there is one, and leaves an unusable one in place. `preflight.rs` has checked that the
 /// path is not a pipe, which could block forever.
 pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
+    if restore(path, relays, claims, true)
+        && let Err(error) = fs::rename(path, with_suffix(path, "read"))
+    {
+        warn!(
+            %error,
+            "cannot rename the snapshot to mark it as loaded; if the relay crashes, it will load the same outdated \
+             events again"
+        );
+    }
+}
+
+/// Reads the snapshot into the relays. Returns whether there was a usable one. `will_serve` is false if the relays only
+/// hold the events for an import.
+pub(super) fn restore(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, will_serve: bool) -> bool {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
     let loaded = File::open(path).and_then(|file| read(file, &mut owners, claims));
-    check_succession(&with_suffix(path, "started"), &mut owners);
-    match loaded {
-        Ok(SnapshotCounts { sessions, events }) => {
-            info!(sessions, events, "snapshot restored");
-            if let Err(error) = fs::rename(path, with_suffix(path, "read")) {
-                warn!(
-                    %error,
-                    "cannot rename the snapshot to mark it as loaded; if the relay crashes, it will load the same \
-                     outdated events again"
-                );
-            }
-        }
+    check_succession(&with_suffix(path, "started"), &mut owners, will_serve);
+    match &loaded {
+        Ok(SnapshotCounts { sessions, events }) if will_serve => info!(sessions, events, "snapshot restored"),
+        Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
             warn!(%error, path = %path.display(), "cannot load AEP_SNAPSHOT, so the relay starts with no events and will overwrite the file at shutdown")
         }
     }
+    loaded.is_ok()
+}
+
+/// Returns the snapshot's size in bytes, or 0 if there is none.
+pub(super) fn size(path: &Path) -> usize {
+    fs::metadata(path).map_or(0, |file| usize::try_from(file.len()).unwrap_or(usize::MAX))
+}
+
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+}
+
+/// Deletes the snapshot that was loaded last, and one whose writing was interrupted.
+pub(super) fn remove_copies(path: &Path) {
+    for copy in ["read", "new"].map(|suffix| with_suffix(path, suffix)) {
+        if let Some(error) = fs::remove_file(&copy).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+            error!(%error, path = %copy.display(), "cannot delete an old snapshot, which may hold erased sessions");
+        }
+    }
+}
+
+/// Starts a thread that deletes the old copies of the snapshot whenever a session is erased. It ends with the relays.
+pub(super) fn remove_copies_on_erasure(path: &Path, relays: &mut [Relay]) -> io::Result<JoinHandle<()>> {
+    let ((sender, erasures), path) = (bounded(1), path.to_owned());
+    relays.iter_mut().for_each(|relay| relay.owner_mut().report_erasures_to(sender.clone()));
+    spawn("snapshot", move || erasures.iter().for_each(|()| remove_copies(&path)))
 }
 
 /// Forgets the restored cursors if a later process has run since they were saved. Then records this process.
-fn check_succession(started: &Path, owners: &mut [&mut Owner]) {
+fn check_succession(started: &Path, owners: &mut [&mut Owner], will_serve: bool) {
     let Some(timeline) = owners.first().map(|owner| Arc::clone(owner.timeline())) else { return };
     let is_newest = match read_started(started) {
         // Earlier versions do not write the file, so the process need not be the snapshot's last one.
@@ -74,6 +111,9 @@ fn check_succession(started: &Path, owners: &mut [&mut Owner]) {
         );
         let timeline = Arc::new(timeline.continuing(Vec::new()));
         owners.iter_mut().for_each(|owner| owner.set_timeline(Arc::clone(&timeline)));
+    }
+    if !will_serve {
+        return;
     }
     if let Err(error) = write_started(started, timeline.id()) {
         warn!(

@@ -190,3 +190,11 @@ fn load_generator_verifies_consumers_that_move_between_relays() {
     expect_success(Command::new(env!("CARGO_BIN_EXE_aep-load")).args(arguments).arg(targets).env("AEP_TOKEN", TOKEN));
     assert!(relays.iter().all(|relay| relay.metric("replays", "") > 0), "consumers resumed on every relay");
 }
+
+#[test]
+fn a_cluster_refuses_to_erase_a_session() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = nats.relay();
+    let refusal = relay.request("DELETE", "/history?session=s", &[], b"").expect_refusal(501, "unsupported");
+    assert!(refusal.to_string().contains("NATS"), "{refusal}");
+}

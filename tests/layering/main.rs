@@ -67,7 +67,7 @@ const PROTOCOLS: &[&str] = &["relay", "sessions", "devices"];
 const PROTOCOL_SEES: &[&str] = &["protocol", "engine::service", "wire", "base", "limits", "ops::auth", "ops::metrics"];
 
 /// What one protocol may see besides.
-const BESIDES: &[(&str, &str)] = &[("sessions", "store"), ("devices", "store")];
+const BESIDES: &[(&str, &str)] = &[("relay", "store::history"), ("sessions", "store"), ("devices", "store")];
 
 /// What has a home: the words that betray it, and where they may stand outside of unit tests.
 const HOMES: &[(&[&str], &[&str])] = &[
@@ -328,7 +328,7 @@ fn crossed_arrows(source: &Source) -> Vec<String> {
     let foreign = |path: &&String| {
         let room = path.split("::").next().unwrap();
         let permitted = |prefix: &&str| *path == prefix || path.starts_with(&format!("{prefix}::"));
-        let besides = BESIDES.contains(&(source.room(), room));
+        let besides = BESIDES.iter().any(|(protocol, prefix)| *protocol == source.room() && permitted(prefix));
         sees(room).is_some() && room != source.room() && !besides && !allowed.iter().any(permitted)
     };
     let paths = source.crate_paths();

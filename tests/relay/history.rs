@@ -14,7 +14,7 @@ fn relay(settings: &[(&str, &str)]) -> Relay {
 
 /// Returns all pages of a query.
 #[track_caller]
-fn pages(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
+pub fn pages(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
     let mut pages: Vec<Value> = Vec::new();
     while let Some(before) = pages.last().map_or(Some(""), |page| page["next"].as_str()) {
         let response = relay.get(&query("/history", &[parameters, &[("before", before)]].concat()));
@@ -24,7 +24,7 @@ fn pages(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
     pages
 }
 
-fn column(page: &Value, list: &str, member: &str) -> Vec<Value> {
+pub fn column(page: &Value, list: &str, member: &str) -> Vec<Value> {
     page[list].as_array().unwrap().iter().map(|item| item[member].clone()).collect()
 }
 
@@ -161,4 +161,15 @@ fn history_responses_have_their_own_metric_label() {
     assert_eq!(count(r#"endpoint="history",status="2xx""#), 1);
     assert_eq!(count(r#"endpoint="history",status="4xx""#), 2);
     assert_eq!(count(r#"endpoint="other""#), 1);
+}
+
+#[test]
+fn until_starts_the_pages_at_an_event_time() {
+    let relay = relay(&[]);
+    let at = |minute: u64| format!("2026-03-01T12:{minute:02}:00Z");
+    let timed = |session, seq| event(session, seq).text("time", &at(seq)).build();
+    relay.publish(&[timed("early", 1), timed("early", 2), timed("early", 3), timed("late", 4)]);
+    assert_eq!(column(&pages(&relay, &[("until", &at(2))])[0], "sessions", "events"), [2]);
+    let pages = pages(&relay, &[("session", "early"), ("until", &at(2)), ("limit", "1")]);
+    assert_eq!(pages.iter().flat_map(|page| column(page, "events", "seq")).collect::<Vec<_>>(), [2, 1]);
 }

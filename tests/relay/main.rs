@@ -56,6 +56,7 @@ mod slow_consumers;
 mod sockets;
 mod sse;
 mod stopped;
+mod stored;
 mod subscribed;
 mod tls;
 mod turns;

@@ -113,12 +113,16 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay on a free port of the loopback and waits for its boot line. `TEST_TLS=1` turns TLS on.
+    /// Starts a relay on a free port of the loopback and waits for its boot line. `TEST_TLS=1` turns TLS on, and
+    /// `TEST_HISTORY=1` the stored history.
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::default();
         if std::env::var_os("TEST_TLS").is_some() {
             options.tls(Certificate::shared());
+        }
+        if std::env::var_os("TEST_HISTORY").is_some() {
+            options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", super::scratch::scratch("history").display());
         }
         configure(&mut options);
         let mut command = options.command();

@@ -118,6 +118,11 @@ impl RelayLink {
         self.text(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
     }
 
+    /// Sends a `DELETE` and returns the response body.
+    pub(super) fn delete(&self, target: &str) -> Result<String, LinkError> {
+        self.text(self.send(RelayRequest { read_timeout: DEFAULT_TIMEOUT * 6, ..RelayRequest::new("DELETE", target) })?)
+    }
+
     /// Opens an SSE stream.
     pub(in crate::commands) fn stream(
         &self,

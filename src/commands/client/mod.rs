@@ -1,4 +1,5 @@
-//! The client commands (`tail`, `pub`, `send`, `roster`, `check` and `hook`) and the simulated agents of `demo`.
+//! The client commands (`tail`, `pub`, `send`, `roster`, `check`, `erase` and `hook`) and the simulated agents of
+//! `demo`.
 //!
 //! They use only the wire protocol in `docs/protocol-activity.md`, so they work with any AEP relay. `link.rs` and
 //! `socket.rs` connect over HTTP and WebSocket. `stream.rs`, `feed/` and `attributes.rs` parse what arrives, and
@@ -11,6 +12,7 @@ mod backoff;
 mod check;
 mod compose;
 mod demo;
+pub(super) mod erase;
 pub(super) mod error;
 mod feed;
 pub(super) mod hook;

@@ -2,6 +2,8 @@
 
 pub(super) mod arguments;
 #[cfg(feature = "client")]
+pub(super) mod erase;
+#[cfg(feature = "client")]
 pub(super) mod hook;
 pub(super) mod jwt;
 pub(super) mod scope;

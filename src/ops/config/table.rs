@@ -11,6 +11,7 @@ pub(super) mod command_line;
 mod devices;
 #[cfg(feature = "client")]
 mod example;
+pub(super) mod history;
 mod sessions;
 pub(super) mod tls;
 
@@ -82,6 +83,7 @@ enum SettingKind {
 pub(super) fn rows() -> impl Iterator<Item = &'static SettingRow> {
     TABLE
         .iter()
+        .chain(history::HISTORY_ROWS)
         .chain(tls::TLS_ROWS)
         .chain(clients::CLIENT_ROWS)
         .chain(SESSION_ROWS)

@@ -31,6 +31,24 @@ table! {
     /// Sessions that the session limit evicted although they had got an event in the last minute.
     active_sessions_evicted: Counter,
 
+    /// Sessions that were erased on request.
+    sessions_erased: Counter,
+
+    /// Events written to the stored history.
+    history_events: Counter,
+    /// Events that were refused because the stored history could not be written.
+    history_events_refused: Counter,
+    /// Failed attempts to write the stored history.
+    history_write_errors: Counter,
+    /// Pages of replays and history requests that were read from the stored history.
+    history_pages: Counter,
+    /// Pages that could not be read from the stored history.
+    history_read_errors: Counter,
+    /// Size of history.db, without its write-ahead log.
+    history_bytes: Gauge,
+    /// How far back the stored history certainly reaches, in seconds.
+    history_span_seconds: Gauge,
+
     /// Posted events that were rejected because every matching tracked subscription was full.
     session_queue_full: Counter,
 
@@ -52,7 +70,7 @@ pub(super) mod routes {
     labels! {
         /// The `endpoint` label of a route that the released `Endpoint` has no member for.
         RouteLabel as "endpoint" {
-            /// `GET /history`.
+            /// `/history`.
             History => "history",
         }
     }

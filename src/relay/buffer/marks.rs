@@ -25,6 +25,10 @@ impl Key {
         self.arrival
     }
 
+    pub(crate) fn placement(self) -> Option<Position> {
+        self.placement
+    }
+
     pub(crate) fn with_arrival(self, arrival: u64) -> Self {
         Self { arrival, ..self }
     }
@@ -71,6 +75,21 @@ pub struct Marks {
 }
 
 impl Marks {
+    /// Returns the marks of a session on disk. `removed` is the highest placement that it has lost, and whether that
+    /// was the event's own position.
+    pub(crate) fn of_stored(
+        lowest_admitted: Option<Position>,
+        highest_admitted: Option<Position>,
+        removed: Option<(Option<Position>, bool)>,
+        agent: u64,
+    ) -> Self {
+        let mut marks = Self { lowest_admitted, highest_admitted, agent, ..Self::default() };
+        if let Some((placement, sequenced)) = removed {
+            marks.on_evicted(Key { placement, arrival: 0 }, sequenced);
+        }
+        marks
+    }
+
     pub(super) fn on_admitted(&mut self, position: Option<Position>) {
         let Some(position) = position else { return };
         self.lowest_admitted = Some(self.lowest_admitted.map_or(position, |lowest| lowest.min(position)));

@@ -103,6 +103,15 @@ impl ReplayCursor {
         Self { from: Some(from), ..Self::everything(marks) }
     }
 
+    /// Creates a cursor that continues a replay from `from` after the event with the key `last_served`.
+    pub(crate) fn at(from: Option<Position>, last_served: Key) -> Self {
+        Self { from, last_served: Some(last_served), evictions: 0 }
+    }
+
+    pub(crate) fn last_served(&self) -> Option<Key> {
+        self.last_served
+    }
+
     /// Returns a copy for which [`ReplayCursor::is_overtaken`] works even if the replay began without a position.
     pub(crate) fn with_gap_detection(self) -> Self {
         Self { from: self.from.or(Some(LOWEST)), ..self }

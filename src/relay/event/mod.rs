@@ -19,6 +19,8 @@ mod grammar;
 pub(super) mod loose;
 mod parser;
 
+use crate::wire::{json, rfc3339};
+
 pub use attribute::{ATTRIBUTES, Attribute, Capture, Position, Scalar, Scope, Severity, UnknownLevel};
 pub use batch::Batch;
 pub use fingerprint::Fingerprinter;
@@ -190,6 +192,12 @@ impl<'a> Event<'a> {
     #[must_use]
     pub fn position(&self) -> Option<Position> {
         self.meta.seq.map(|seq| Position { epoch: self.meta.epoch, seq })
+    }
+
+    /// Returns `time` in milliseconds since 1970, or 0 if it is missing or invalid. This searches the JSON text.
+    pub(crate) fn time_ms(&self) -> i64 {
+        let time = json::value_at(self.raw, 0).and_then(|event| event.member("time")?.string());
+        time.and_then(|time| rfc3339::unix_ms(&time)).unwrap_or(0)
     }
 
     /// Returns `severity`, `info` by default.

@@ -1,4 +1,4 @@
-//! The `publish`, `read` and `command` grants of a scoped token (`docs/security.md`).
+//! The `publish`, `read`, `command` and `erase` grants of a scoped token (`docs/security.md`).
 //!
 //! Read grants become part of a subscription's [`Filter`]. Live delivery and replay therefore enforce them wherever
 //! they match events, and consumers with equal filters and grants share a delivery class.
@@ -24,6 +24,8 @@ pub(crate) struct ActivityGrants {
     pub(crate) publish: GrantList,
     pub(crate) read: GrantList,
     pub(crate) command: GrantList,
+    /// Its entries have only session rules.
+    pub(crate) erase: GrantList,
 }
 
 impl ActivityGrants {
@@ -61,7 +63,10 @@ impl ActivityGrants {
 
     /// Returns whether these grants certainly allow everything that `other` does.
     pub(crate) fn covers(&self, other: &Self) -> bool {
-        self.publish.covers(&other.publish) && self.read.covers(&other.read) && self.command.covers(&other.command)
+        self.publish.covers(&other.publish)
+            && self.read.covers(&other.read)
+            && self.command.covers(&other.command)
+            && self.erase.covers(&other.erase)
     }
 }
 
@@ -84,6 +89,15 @@ impl GrantList {
     /// Parses a `publish` or `command` member.
     pub(crate) fn parse_filters(value: Value<'_>) -> Result<Self, String> {
         Self::parse(value, GrantEntry::parse_filter)
+    }
+
+    /// Parses an `erase` member. A session is erased whole, so an entry can select only by its name.
+    pub(crate) fn parse_erase(value: Value<'_>) -> Result<Self, String> {
+        let list = Self::parse_filters(value)?;
+        if !list.filters().all(Filter::is_everything) {
+            return Err("each entry of this grant may have only the key session".to_owned());
+        }
+        Ok(list)
     }
 
     pub(crate) fn parse_read(value: Value<'_>) -> Result<Self, String> {

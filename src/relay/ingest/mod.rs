@@ -36,7 +36,7 @@ use crate::wire::ndjson::{LINE_COST, is_blank};
 
 use super::error::Code;
 use super::event::{Event, EventFault, Parser, Scope, SlicedParse};
-use crate::protocol::refusal::Refusal;
+use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::ingest::batches::Batches;
 use crate::relay::ingest::merged::MergedPosts;
 use crate::relay::ingest::session_cap::{DeferredReply, OwedEvictions};
@@ -98,6 +98,8 @@ struct WaitingPost {
     missing: usize,
     accepted: u32,
     owed: usize,
+    /// Whether one of its batches could not be stored.
+    has_failed: bool,
 }
 
 #[derive(Debug)]
@@ -255,7 +257,8 @@ impl Ingest {
         let ParsingPost { number, conn, mut batches, .. } = job;
         let missing = batches.seal(shared, Receipt::Post(number));
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
-        self.waiting.insert(number, WaitingPost { conn, missing, accepted: batches.events(), owed: 0 });
+        self.waiting
+            .insert(number, WaitingPost { conn, missing, accepted: batches.events(), owed: 0, has_failed: false });
         self.ready.push_back(ValidatedPost { conn: Some(conn), batches });
     }
 
@@ -301,8 +304,18 @@ impl Ingest {
         if waiting.missing > 0 {
             return None;
         }
-        let WaitingPost { conn, accepted, owed, .. } = self.waiting.remove(&job)?;
-        Some(OwedEvictions { owed, answer: Some(DeferredReply::Response(conn, accepted_response(accepted))) })
+        let WaitingPost { conn, accepted, owed, has_failed, .. } = self.waiting.remove(&job)?;
+        let response = if has_failed { unstored_response() } else { accepted_response(accepted) };
+        Some(OwedEvictions { owed, answer: Some(DeferredReply::Response(conn, response)) })
+    }
+
+    /// Records that an owner could not store a POST's batch, before it acknowledges the batch. Returns the publishers
+    /// of merged POSTs, which the caller must refuse. Any other POST is refused after its last acknowledgement.
+    pub(in crate::relay) fn fail_post(&mut self, job: u64, owner: CoreId) -> Vec<ConnId> {
+        if let Some(waiting) = self.waiting.get_mut(&job) {
+            waiting.has_failed = true;
+        }
+        self.merged.take_acknowledged(job, owner).unwrap_or_default()
     }
 
     /// Schedules `owed` evictions for when all WebSocket events sent so far are buffered. Merging keeps the barrier
@@ -446,6 +459,12 @@ impl ParsingPost {
 pub(in crate::relay) fn event_too_large(bytes_max: usize) -> Refusal<Code> {
     let detail = format!("NATS (max_payload or max_msg_size) limits one event to {bytes_max} bytes");
     Refusal::new(Code::EventTooLarge, detail)
+}
+
+#[cold]
+pub(in crate::relay) fn unstored_response() -> Response {
+    let detail = "the relay cannot write its history, perhaps because the disk is full; retry with the same event ids";
+    Refusal::new(HttpCode::Busy, detail).response(refusal::come_back_later())
 }
 
 pub(in crate::relay) fn accepted_response(count: u32) -> Response {

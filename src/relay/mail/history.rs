@@ -22,6 +22,8 @@ pub struct HistoryQuery {
     pub target: HistoryTarget,
     /// The owner's newest arrival number when it first saw the query. Later events are left to the stream.
     pub until: Option<u64>,
+    /// Events with a later `time`, in milliseconds since 1970, are left out.
+    pub until_ms: Option<i64>,
     /// The results.
     pub found: HistoryItems,
 }

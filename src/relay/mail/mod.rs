@@ -10,8 +10,10 @@
 //!   to live delivery relies on its order. The reader skips events that arrive before an owner's last page, because the
 //!   replay includes them, and delivers all later ones.
 
+pub(crate) mod archive;
 pub mod claim;
 pub mod cluster;
+pub(crate) mod erase;
 pub mod history;
 pub mod list;
 pub(crate) mod notice;
@@ -33,6 +35,7 @@ use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
 
 use claim::{ClaimNote, Claimant};
+use erase::Erasure;
 use list::{Ask, Part};
 use notice::RelayNotice;
 use page::{Page, PageRequest, SessionNote};
@@ -122,6 +125,10 @@ pub enum RelayMail {
 pub enum OwnerInput {
     /// Events to buffer and fan out.
     Events(Box<OwnedBatch>),
+    /// Events that the history thread could not store.
+    Unstored(Box<OwnedBatch>),
+    /// A session to erase; answered by [`RelayNotice::Erased`].
+    Erase(Box<Erasure>),
     /// A command to be routed (§7).
     Command(Box<Command>),
     /// The reply to [`RelayMail::Handover`].
@@ -187,8 +194,10 @@ pub struct OwnedBatch {
     pub acknowledge: Option<Receipt>,
     /// Set if the batch is a command that its target has received.
     pub routed: Option<Routed>,
-    /// In a cluster, the arrival number before the first event, derived from its place in the stream. Otherwise 0.
+    /// The arrival number before the first event, if a cluster or the history thread assigns it. Otherwise 0.
     pub arrival: u64,
+    /// The indexes of the events that the history thread found to be duplicates, in ascending order.
+    pub(crate) stored_before: Vec<u32>,
 }
 
 /// Identifies an acknowledged batch's origin on the core that received it.
@@ -240,7 +249,7 @@ impl OwnerInput {
     #[must_use]
     pub fn weight(&self) -> usize {
         match self {
-            Self::Events(events) => events.batch.weight(),
+            Self::Events(events) | Self::Unstored(events) => events.batch.weight(),
             Self::Command(command) => command.batch.weight(),
             _ => 0,
         }

@@ -1,7 +1,9 @@
 //! The messages to a core that have no variant of their own in the released [`RelayMail`].
 
-use super::RelayMail;
+use super::archive::ArchiveMail;
 use super::cluster::ClusterMail;
+use super::erase::Erasure;
+use super::{Receipt, RelayMail};
 use crate::relay::lapsed_claims::ClaimOffer;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
@@ -13,14 +15,20 @@ pub enum RelayNotice {
     ClaimsLapsed(ClaimOffer),
     /// Owner → core: the owner's newest arrival number, in reply to `OwnerInput::ReportArrival`.
     Arrival(u64),
+    /// A message from the history thread.
+    Archive(ArchiveMail),
+    /// Owner → core: the next acknowledgement is for a batch whose events could not be stored, and were dropped.
+    Unstored(Receipt),
+    /// Owner → core: the result of `OwnerInput::Erase`.
+    Erased(Box<Erasure>),
 }
 
 impl RelayNotice {
     /// Returns whether the notice must wait until the reader has delivered the events that arrived before it.
     pub(super) const fn is_for_reader(&self) -> bool {
         match self {
-            Self::Arrival(_) => true,
-            Self::Cluster(_) | Self::ClaimsLapsed(_) => false,
+            Self::Arrival(_) | Self::Unstored(_) => true,
+            Self::Cluster(_) | Self::ClaimsLapsed(_) | Self::Archive(_) | Self::Erased(_) => false,
         }
     }
 }

@@ -46,11 +46,11 @@ pub struct Cursor {
     pub live: bool,
     /// The current phase.
     pub phase: ReplayPhase,
-    /// In a cluster, the source of the current session's events.
+    /// In a cluster or with a stored history, the source of the current session's events.
     pub source: HistorySource,
 }
 
-/// Where a resume in a cluster reads a session's history.
+/// Where a resume reads a session's history. With `AEP_HISTORY`, the disk takes the place of the stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum HistorySource {
     /// The owner has not checked yet.

@@ -27,7 +27,7 @@ use crate::relay::owner::{Owner, replay};
 use crate::relay::shared::Shared;
 
 /// Maximum number of sessions checked for one page.
-const SESSIONS_PER_PAGE: usize = 256;
+pub(super) const SESSIONS_PER_PAGE: usize = 256;
 
 impl Owner {
     pub(in crate::relay) fn attach_cluster(&mut self, link: Arc<ClusterLink>) {
@@ -149,7 +149,7 @@ fn missing_session<'a>(directory: &Directory, cursor: &'a Cursor) -> Option<&'a 
 
 /// Reads the events that arrived during a replay, up to the arrival number `newest`. The page ends before the first
 /// session that has lost such events from memory, and its cursor continues that session from the stream.
-fn catch_up(
+pub(super) fn catch_up(
     directory: &mut Directory,
     parser: &mut Parser,
     shared: &Shared,
@@ -244,7 +244,7 @@ pub(crate) fn read_sessions(
     page
 }
 
-pub(super) fn page_limits(shared: &Shared) -> replay::PageLimits {
+pub(in crate::relay) fn page_limits(shared: &Shared) -> replay::PageLimits {
     replay::PageLimits { output: shared.limits.page_bytes(), scanned: shared.budgets.page_scan_bytes }
 }
 

@@ -12,7 +12,7 @@ use crate::relay::mail::history::{
     EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary,
 };
 use crate::relay::mail::page::{Page, PageRequest, ReplayPhase};
-use crate::relay::owner::directory::{Directory, SessionId};
+use crate::relay::owner::directory::Directory;
 use crate::relay::owner::visibility::{excludes_type, may_know, reveals};
 use crate::relay::shared::Shared;
 use crate::wire::json::ObjectWriter;
@@ -30,6 +30,52 @@ pub(crate) enum SessionRanking {
     Arrival,
 }
 
+/// One owner's sessions, in memory or on disk.
+pub(crate) trait SessionSource {
+    /// Returns the rank and name of up to `count` sessions that rank below `before` and that `admits` accepts, highest
+    /// first.
+    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> Vec<(u64, Arc<str>)>;
+
+    /// Returns a session's marks, even if its events are gone.
+    fn marks(&self, name: &str) -> Option<Marks>;
+
+    fn has_events(&self, name: &str) -> bool;
+
+    /// Returns how many of a session's events arrived up to `arrival`, if that is known without reading them.
+    fn count_until(&self, name: &str, arrival: u64) -> Option<u64>;
+
+    /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan.
+    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool;
+}
+
+struct BufferedSessions<'a>(&'a Directory, SessionRanking);
+
+impl SessionSource for BufferedSessions<'_> {
+    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> Vec<(u64, Arc<str>)> {
+        let next =
+            self.0.ranked(self.1 == SessionRanking::Arrival).filter(|(rank, name)| admits(name) && *rank < before);
+        next.take(count).map(|(rank, name)| (rank, Arc::clone(name))).collect()
+    }
+
+    fn marks(&self, name: &str) -> Option<Marks> {
+        let buffer = self.0.session(name).and_then(|session| self.0.buffer(session));
+        buffer.map(|buffer| buffer.marks()).or_else(|| self.0.tombstone(name)).copied()
+    }
+
+    fn has_events(&self, name: &str) -> bool {
+        self.0.session(name).is_some()
+    }
+
+    fn count_until(&self, name: &str, arrival: u64) -> Option<u64> {
+        let buffer = self.0.buffer(self.0.session(name)?)?;
+        (buffer.last_arrival() <= arrival).then(|| buffer.len() as u64)
+    }
+
+    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
+        self.0.session(name).is_none_or(|session| self.0.scan(session, order, visit))
+    }
+}
+
 /// Continues the query in a page request. Returns a page without items, whose cursor holds the query.
 pub(crate) fn read_page(
     directory: &Directory,
@@ -38,9 +84,19 @@ pub(crate) fn read_page(
     request: PageRequest,
     ranking: SessionRanking,
 ) -> Page {
+    read_source(&BufferedSessions(directory, ranking), parser, shared, request)
+}
+
+/// Does the work of [`read_page`] for any source of sessions.
+pub(crate) fn read_source(
+    source: &dyn SessionSource,
+    parser: &mut Parser,
+    shared: &Shared,
+    request: PageRequest,
+) -> Page {
     let PageRequest { requester, filter, mut cursor, .. } = request;
     let scanned = match &mut cursor.phase {
-        ReplayPhase::History(query) => read(directory, parser, &filter, query, ranking, shared.budgets.page_scan_bytes),
+        ReplayPhase::History(query) => read(source, parser, &filter, query, shared.budgets.page_scan_bytes),
         _ => 0,
     };
     Page { requester, next: Some(cursor), arrival: 0, scanned, items: Vec::new(), bytes: Vec::new() }
@@ -48,20 +104,30 @@ pub(crate) fn read_page(
 
 /// Continues a query until it is finished or `scan_bytes` have been examined. Returns the bytes examined.
 fn read(
-    directory: &Directory,
+    source: &dyn SessionSource,
     parser: &mut Parser,
     filter: &Filter,
     query: &mut HistoryQuery,
-    ranking: SessionRanking,
     scan_bytes: usize,
 ) -> usize {
-    let HistoryQuery { ceiling, limit, bytes_max, target, until, found } = query;
+    let HistoryQuery { ceiling, limit, bytes_max, target, until, until_ms, found } = query;
     let (ceiling, limit, bytes_max, until) = (*ceiling, *limit, *bytes_max, until.unwrap_or(u64::MAX));
-    let mut reading =
-        HistoryReading { directory, parser, filter, ceiling, limit, bytes_max, until, found, scanned: 0, scan_bytes };
+    let mut reading = HistoryReading {
+        source,
+        parser,
+        filter,
+        ceiling,
+        limit,
+        bytes_max,
+        until,
+        until_ms: *until_ms,
+        found,
+        scanned: 0,
+        scan_bytes,
+    };
     let is_finished = match target {
         HistoryTarget::Nothing => true,
-        HistoryTarget::Sessions(listing) => reading.sessions(listing, ranking),
+        HistoryTarget::Sessions(listing) => reading.sessions(listing),
         HistoryTarget::Events(listing) => reading.events(listing),
     };
     reading.found.is_finished = is_finished;
@@ -69,13 +135,14 @@ fn read(
 }
 
 struct HistoryReading<'a> {
-    directory: &'a Directory,
+    source: &'a dyn SessionSource,
     parser: &'a mut Parser,
     filter: &'a Filter,
     ceiling: Capture,
     limit: usize,
     bytes_max: usize,
     until: u64,
+    until_ms: Option<i64>,
     found: &'a mut HistoryItems,
     scanned: usize,
     scan_bytes: usize,
@@ -89,7 +156,9 @@ impl HistoryReading<'_> {
             return false;
         }
         self.scanned += stored.raw.len();
-        self.parser.parse(stored.raw).is_ok_and(|event| self.filter.matches(&event))
+        self.parser.parse(stored.raw).is_ok_and(|event| {
+            self.filter.matches(&event) && self.until_ms.is_none_or(|until| event.time_ms() <= until)
+        })
     }
 
     /// Returns a matching event without the content that the client must not receive.
@@ -114,10 +183,10 @@ impl HistoryReading<'_> {
     }
 
     /// Continues a list of sessions. Returns whether it is finished.
-    fn sessions(&mut self, listing: &mut SessionListing, ranking: SessionRanking) -> bool {
+    fn sessions(&mut self, listing: &mut SessionListing) -> bool {
         while self.scanned < self.scan_bytes {
             if listing.queue.is_empty() {
-                self.refill(listing, ranking);
+                self.refill(listing);
             }
             let Some((rank, name)) = listing.queue.last().cloned() else { return true };
             if self.found.items.len() >= self.limit {
@@ -125,10 +194,10 @@ impl HistoryReading<'_> {
                 return true;
             }
             self.scanned += SKIP_COST;
-            match self.directory.session(&name) {
-                Some(session) if !self.summarize(session, &mut listing.summary) => return false,
-                Some(_) => {}
-                None => listing.summary.count = 0,
+            if !self.source.has_events(&name) {
+                listing.summary.count = 0;
+            } else if !self.summarize(&name, &mut listing.summary) {
+                return false;
             }
             let summary = std::mem::take(&mut listing.summary);
             if summary.count > 0 {
@@ -148,29 +217,32 @@ impl HistoryReading<'_> {
     }
 
     /// Queues the next sessions that the filter admits.
-    fn refill(&mut self, listing: &mut SessionListing, ranking: SessionRanking) {
-        let ranked = self.directory.ranked(ranking == SessionRanking::Arrival).inspect(|_| self.scanned += 1);
-        let next = ranked.filter(|(rank, name)| *rank < listing.before && self.filter.admits_session(name));
-        listing.queue = next.take(QUEUE_SESSIONS).map(|(rank, name)| (rank, Arc::clone(name))).collect();
+    fn refill(&mut self, listing: &mut SessionListing) {
+        listing.queue = self.source.ranked(listing.before, QUEUE_SESSIONS, &mut |name| {
+            self.scanned += 1;
+            self.filter.admits_session(name)
+        });
         listing.queue.reverse();
     }
 
     /// Continues counting a session's matching events. Returns whether all have been examined.
-    fn summarize(&mut self, session: SessionId, summary: &mut SessionSummary) -> bool {
-        let directory = self.directory;
-        let Some(buffer) = directory.buffer(session) else { return true };
-        if summary.after.is_none() && buffer.last_arrival() <= self.until && self.filter.is_everything() {
-            summary.count = buffer.len() as u64;
+    fn summarize(&mut self, name: &str, summary: &mut SessionSummary) -> bool {
+        let source = self.source;
+        let takes_all = summary.after.is_none() && self.filter.is_everything() && self.until_ms.is_none();
+        if let Some(count) = takes_all.then(|| source.count_until(name, self.until)).flatten() {
+            summary.count = count;
             let ends = [(ScanOrder::After(None), &mut summary.first), (ScanOrder::Before(None), &mut summary.latest)];
             for (order, raw) in ends {
-                directory.scan(session, order, &mut |stored| {
-                    raw.extend_from_slice(stored.raw);
-                    false
+                source.scan(name, order, &mut |stored| {
+                    if stored.arrival <= self.until {
+                        raw.extend_from_slice(stored.raw);
+                    }
+                    raw.is_empty()
                 });
             }
             return true;
         }
-        directory.scan(session, ScanOrder::After(summary.after), &mut |stored| {
+        source.scan(name, ScanOrder::After(summary.after), &mut |stored| {
             if self.matches(&stored) {
                 if summary.count == 0 {
                     summary.first = stored.raw.to_vec();
@@ -185,12 +257,10 @@ impl HistoryReading<'_> {
 
     /// Continues a page of one session's events. Returns whether it is finished.
     fn events(&mut self, listing: &mut EventListing) -> bool {
-        let (directory, name) = (self.directory, Arc::clone(&listing.session));
-        let session = directory.session(&name);
-        let marks = session.and_then(|id| directory.buffer(id)).map(|buffer| buffer.marks());
-        let Some(marks) = marks.or_else(|| directory.tombstone(&name)) else { return true };
-        if let Some(session) = session.filter(|_| self.limit > 0 && self.filter.admits_session(&name)) {
-            let is_at_start = directory.scan(session, ScanOrder::Before(listing.before), &mut |stored| {
+        let (source, name) = (self.source, Arc::clone(&listing.session));
+        let Some(marks) = source.marks(&name) else { return true };
+        if self.limit > 0 && self.filter.admits_session(&name) {
+            let is_at_start = source.scan(&name, ScanOrder::Before(listing.before), &mut |stored| {
                 self.found.has_more = self.found.items.len() >= self.limit;
                 if self.found.has_more || self.scanned >= self.scan_bytes {
                     return false;
@@ -209,7 +279,7 @@ impl HistoryReading<'_> {
                 return false;
             }
         }
-        if !self.found.items.is_empty() || self.may_describe(listing, session, marks) {
+        if !self.found.items.is_empty() || self.may_describe(listing, &marks) {
             listing.last = listing.last.max(marks.highest_admitted());
             // A copy from NATS may begin later than the events that the owner once had.
             let is_shorter = listing.lowest.is_some_and(|lowest| marks.lowest_admitted() > Some(lowest));
@@ -220,12 +290,12 @@ impl HistoryReading<'_> {
     }
 
     /// Returns whether the client may know that a session exists, although no event of it is in the page.
-    fn may_describe(&mut self, listing: &EventListing, session: Option<SessionId>, marks: &Marks) -> bool {
+    fn may_describe(&mut self, listing: &EventListing, marks: &Marks) -> bool {
         let publish = listing.publish.as_ref();
         let mut is_allowed = may_know(self.filter, &listing.session, marks.agent())
             || publish.is_some_and(|grants| reveals(grants, &listing.session, marks.agent()));
-        if let Some(session) = session.filter(|_| !is_allowed) {
-            self.directory.scan(session, ScanOrder::Before(None), &mut |stored| {
+        if !is_allowed {
+            self.source.scan(&listing.session, ScanOrder::Before(None), &mut |stored| {
                 let mut grants = self.filter.grants().into_iter().chain(publish);
                 is_allowed = stored.position.is_some()
                     && self.parser.parse(stored.raw).is_ok_and(|event| grants.any(|grants| grants.allows(&event)));

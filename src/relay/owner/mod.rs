@@ -20,9 +20,10 @@ mod describe;
 pub mod directory;
 pub(crate) mod history;
 mod prefetch;
-mod replay;
+pub(super) mod replay;
 mod resume;
 pub mod snapshot;
+mod stored;
 pub(crate) mod visibility;
 
 use std::collections::VecDeque;
@@ -40,10 +41,11 @@ use crate::protocol::owners::CoreMask;
 
 use super::buffer::{Admission, NewEvent};
 use super::event::{Attribute, Event, Parser, Scope};
-use crate::relay::cursor::CursorTimeline;
+use crate::relay::cursor::{CursorTimeline, GapReason};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
 use crate::relay::mail::cluster::ClusterLink;
+use crate::relay::mail::erase::Erasure;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::{Cursor, Page, PageItem, PageRequest, PageRequester, ReplayPhase, SessionNote};
 use crate::relay::mail::{
@@ -54,6 +56,7 @@ use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::directory::{Directory, SessionId};
 use crate::relay::owner::history::SessionRanking;
 use crate::relay::owner::resume::OwnerView;
+use crate::relay::owner::stored::OwnerArchive;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
@@ -130,7 +133,11 @@ pub struct Owner {
     timeline: Arc<CursorTimeline>,
     metrics: Arc<CoreMetrics>,
     snapshot_sender: Option<Sender<Directory>>,
+    /// Is told of each erasure, so that older copies of the snapshot are deleted.
+    erasure_sender: Option<Sender<()>>,
     cluster: Option<Arc<ClusterLink>>,
+    /// `None` without `AEP_HISTORY`.
+    archive: Option<Box<OwnerArchive>>,
 }
 
 impl Owner {
@@ -160,7 +167,9 @@ impl Owner {
             progress: 0,
             metrics,
             snapshot_sender: None,
+            erasure_sender: None,
             cluster: None,
+            archive: None,
         }
     }
 
@@ -174,12 +183,23 @@ impl Owner {
         &self.timeline
     }
 
+    pub(in crate::relay) fn directory(&self) -> &Directory {
+        &self.directory
+    }
+
+    pub(in crate::relay) fn arrival(&self) -> u64 {
+        self.arrival
+    }
+
     pub(crate) fn set_timeline(&mut self, timeline: Arc<CursorTimeline>) {
         self.timeline = timeline;
     }
 
     /// Queues an input for [`Owner::run`].
     pub fn push(&mut self, from: CoreId, input: OwnerInput) {
+        if self.archive.is_some() {
+            return self.push_to_archive(from, input);
+        }
         self.waiting_bytes += input.weight();
         self.inputs.push_back((from, input));
     }
@@ -193,12 +213,20 @@ impl Owner {
     /// Returns whether no input is unfinished and no command is in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.inputs.is_empty() && self.current.is_none() && self.commands.is_idle()
+        self.inputs.is_empty()
+            && self.current.is_none()
+            && self.commands.is_idle()
+            && self.archive.as_ref().is_none_or(|archive| archive.is_idle())
     }
 
     /// Sets the channel that receives the directory when the core stops, for the snapshot.
     pub fn leave_to(&mut self, snapshot_sender: Sender<Directory>) {
         self.snapshot_sender = Some(snapshot_sender);
+    }
+
+    /// Sets the channel that is told whenever a session has been erased from memory.
+    pub(crate) fn report_erasures_to(&mut self, sender: Sender<()>) {
+        self.erasure_sender = Some(sender);
     }
 
     /// Stops the owner, and sends its directory to the channel given to [`Owner::leave_to`], if any.
@@ -240,6 +268,8 @@ impl Owner {
             self.waiting_bytes -= input.weight();
             match input {
                 OwnerInput::Events(batch) => self.begin(from, batch),
+                OwnerInput::Unstored(batch) => self.drop_unstored(sent, from, &batch),
+                OwnerInput::Erase(erasure) => self.erase(sent, from, erasure),
                 OwnerInput::Command(command) => self.commands.route(sent, from, *command),
                 OwnerInput::HandedOver { token, taken } => {
                     if let Some((from, command)) = self.commands.handed_over(sent, token, taken) {
@@ -302,11 +332,15 @@ impl Owner {
         sent.push_back((from, RelayMail::Registered { sub, arrival }));
     }
 
-    /// Raises the arrival number to the process's event count, or to the position in the NATS stream, before a cursor
-    /// is made. This keeps a cursor's entries close together, so that the lowest is a useful bound for all sessions
-    /// after a restart.
+    /// Raises the arrival number to the process's event count, or to the position in the NATS stream or the stored
+    /// history, before a cursor is made. This keeps a cursor's entries close together, so that the lowest is a useful
+    /// bound for all sessions after a restart.
     fn raise_arrival(&mut self) {
-        let level = if self.cluster.is_some() { self.progress } else { self.shared.take_ticks(0) };
+        let level = match &self.archive {
+            Some(archive) => archive.level(),
+            None if self.cluster.is_some() => self.progress,
+            None => self.shared.take_ticks(0),
+        };
         self.arrival = self.arrival.max(level);
         self.shared.status(self.core).publish_arrival(self.arrival);
     }
@@ -315,7 +349,10 @@ impl Owner {
     fn check_cursor(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, cursor: &CursorRegistration) {
         self.raise_arrival();
         let (view, Some(point)) = (self.view(&cursor.filter), &cursor.point) else { return };
+        let lost = self.archive.as_ref().map(|archive| archive.lost(self.core));
         let item = match resume::find_gap(view, point) {
+            // What memory has evicted is replayed from the disk, unless that has lost it too.
+            Some(GapReason::Evicted) if lost.is_some_and(|lost| lost <= point.range(self.core).0) => return,
             Some(reason) => PageItem::Gap(reason),
             None if resume::is_up_to_date(view, point) => PageItem::Covered(self.arrival),
             None => return,
@@ -330,8 +367,11 @@ impl Owner {
         OwnerView { core, owners, directory, filter, arrival }
     }
 
-    /// Reads the next page of a replay or a `/history` query. Returns `None` if the cluster thread answers instead.
+    /// Reads the next page of a replay or a `/history` query. Returns `None` if another thread answers instead.
     fn next_page(&mut self, parser: &mut Parser, from: CoreId, mut request: PageRequest) -> Option<Page> {
+        if self.archive.is_some() {
+            return self.read_with_archive(parser, from, request);
+        }
         match request.cursor.phase {
             ReplayPhase::Resume(walk) => {
                 let Cursor { snapshot, announce, live, source, .. } = request.cursor;
@@ -381,6 +421,9 @@ impl Owner {
     }
 
     fn begin(&mut self, from: CoreId, batch: Box<OwnedBatch>) {
+        if let Some(archive) = &mut self.archive {
+            archive.on_begin();
+        }
         self.arrival = self.arrival.max(batch.arrival);
         self.current = Some(BatchInProgress {
             from,
@@ -407,6 +450,11 @@ impl Owner {
             let ordinal = owned.ordinals.get(index).map_or(index as u64, |ordinal| u64::from(*ordinal));
             let mut written = None;
             match event.session() {
+                // A duplicate of an event that only the disk has is delivered live, but must not be replayed twice.
+                Some(session) if !owned.stored_before.is_empty() && self.is_only_stored(owned, index, session) => {
+                    self.arrival += 1;
+                    self.metrics.duplicates.increment();
+                }
                 Some(session) => match self.write(session, &event, owned.first_tick + ordinal, owed) {
                     Ok(session) => written = session,
                     Err(RemoteEviction(core, tick)) => {
@@ -468,6 +516,20 @@ impl Owner {
             }
         }
         Ok(written.session)
+    }
+
+    /// Erases a session from memory, and reports the result.
+    #[cold]
+    fn erase(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<Erasure>) {
+        if self.directory.erase(&erasure.session) {
+            erasure.was_found = true;
+            self.publish_state();
+            self.shared.session_evicted();
+        }
+        if let Some(sender) = &self.erasure_sender {
+            let _already_told = sender.try_send(());
+        }
+        sent.push_back((from, RelayNotice::Erased(erasure).into()));
     }
 
     fn publish_state(&self) {
@@ -569,7 +631,7 @@ impl Owner {
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
         let waiting: usize = self.inputs.iter().map(|(_, input)| input.weight()).sum();
-        assert_eq!(self.waiting_bytes, waiting);
+        assert_eq!(self.waiting_bytes, waiting + self.archive.as_ref().map_or(0, |archive| archive.bytes()));
         assert!(!self.is_blocked || self.current.is_some(), "the owner is blocked without a current batch");
     }
 

@@ -241,7 +241,7 @@ impl ReplayPageReader<'_> {
     }
 }
 
-pub(super) struct ReplayPageWriter<'a> {
+pub(in crate::relay) struct ReplayPageWriter<'a> {
     parser: &'a mut Parser,
     filter: &'a Filter,
     /// Whether the filter matches all events, so that none needs parsing.
@@ -255,20 +255,25 @@ pub(super) struct ReplayPageWriter<'a> {
 }
 
 impl<'a> ReplayPageWriter<'a> {
-    pub(super) fn new(parser: &'a mut Parser, filter: &'a Filter, memory: PageMemory, limits: PageLimits) -> Self {
+    pub(in crate::relay) fn new(
+        parser: &'a mut Parser,
+        filter: &'a Filter,
+        memory: PageMemory,
+        limits: PageLimits,
+    ) -> Self {
         let PageMemory { items, bytes } = memory;
         Self { parser, filter, takes_everything: filter.is_everything(), items, bytes, limits, scanned: 0, named: None }
     }
 
-    pub(super) fn into_page(self, requester: PageRequester, next: Option<Cursor>, arrival: u64) -> Page {
+    pub(in crate::relay) fn into_page(self, requester: PageRequester, next: Option<Cursor>, arrival: u64) -> Page {
         Page { requester, next, arrival, scanned: self.scanned, items: self.items, bytes: self.bytes }
     }
 
-    pub(super) fn push(&mut self, item: PageItem) {
+    pub(in crate::relay) fn push(&mut self, item: PageItem) {
         self.items.push(item);
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(in crate::relay) fn is_full(&self) -> bool {
         self.bytes.len() >= self.limits.output || self.scanned >= self.limits.scanned
     }
 
@@ -279,7 +284,7 @@ impl<'a> ReplayPageWriter<'a> {
     }
 
     /// Charges for visiting a session and skipping `events` of its events.
-    pub(super) fn charge_skipped(&mut self, events: usize) {
+    pub(in crate::relay) fn charge_skipped(&mut self, events: usize) {
         self.scanned += SKIP_COST * (1 + events);
     }
 
@@ -290,7 +295,7 @@ impl<'a> ReplayPageWriter<'a> {
     }
 
     /// Begins a session's items, unless it is already the current session.
-    pub(super) fn session(&mut self, name: &str, note: SessionNote) {
+    pub(in crate::relay) fn session(&mut self, name: &str, note: SessionNote) {
         if let Some((start, len)) = self.named
             && self.bytes.get(start as usize..(start + len) as usize) == Some(name.as_bytes())
         {
@@ -302,7 +307,7 @@ impl<'a> ReplayPageWriter<'a> {
     }
 
     /// Adds an event if it matches the filter. Returns whether it does.
-    pub(super) fn event(&mut self, stored: &Stored<'_>) -> bool {
+    pub(in crate::relay) fn event(&mut self, stored: &Stored<'_>) -> bool {
         if !self.takes_everything && excludes_type(self.filter, stored) {
             self.charge_skipped(1);
             return false;

@@ -71,7 +71,8 @@ impl CursorReplay {
         watched: CoreMask,
         owners: &Owners,
     ) -> Self {
-        let (point, gap) = match start {
+        let start = timeline.translated(start);
+        let (point, gap) = match &start {
             CursorStart::Now | CursorStart::Start => (None, None),
             CursorStart::After(cursor) => match timeline.resolve(cursor) {
                 Some(point) => (Some(Arc::clone(&point)), point.precedes_unseen().then_some(GapReason::Evicted)),
@@ -86,7 +87,7 @@ impl CursorReplay {
                 uneven = (uneven.0.union(CoreMask::of(owner)), uneven.1.max(highest.get(owner).unwrap_or(0)));
             }
         }
-        replay.opening = Some(Opening { start: start.clone(), point, gap, uneven, up_to_date: CoreMask::NONE });
+        replay.opening = Some(Opening { start, point, gap, uneven, up_to_date: CoreMask::NONE });
         replay
     }
 

@@ -248,6 +248,11 @@ impl Reader {
         self.consumers.flush_classes(out);
     }
 
+    /// Lets other replays continue after a subscription's page has failed to arrive.
+    pub(crate) fn abandon_page(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+        self.replays.abandon_page(out, &mut self.consumers, sent, sub);
+    }
+
     /// Handles a replay page, or the result of an owner's check while it registered a cursor subscription.
     pub fn on_page(
         &mut self,

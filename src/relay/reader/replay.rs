@@ -166,6 +166,20 @@ impl Replays {
         }
     }
 
+    /// Ends the turn of a subscription whose page will not arrive.
+    pub(super) fn abandon_page(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        sent: &mut RelayMailQueue,
+        sub: SubRef,
+    ) {
+        self.turns.end(sub);
+        while let Some(conn) = self.turns.next_waiting() {
+            self.continue_replay(out, consumers, sent, conn);
+        }
+    }
+
     fn after_page(
         &mut self,
         out: &mut dyn Outbox,

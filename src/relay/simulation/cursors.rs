@@ -3,12 +3,16 @@
 //! gap notice. No event may repeat once a cursor has covered it.
 
 mod progress;
+mod stored;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::rc::Rc;
 
 use serde_json::Value;
 
+use super::disk::SimulatedDisk;
 use super::{publish, query, relays};
 use crate::engine::service::Admits;
 use crate::limits::Limits;
@@ -31,6 +35,8 @@ struct Published {
     session: usize,
     agent: u64,
     is_tool: bool,
+    /// Whether it was published again after a crash.
+    is_resent: bool,
 }
 
 impl Published {
@@ -80,7 +86,8 @@ impl Watcher {
     fn on_event(&mut self, text: &str, published: &[Published]) {
         let index = serde_json::from_str::<Value>(text).unwrap()["seq"].as_u64().unwrap() as usize;
         assert!(published[index].matches(self.filter));
-        assert!(self.received.insert(index) || self.repeatable.remove(&index), "event {index} was repeated: {self:?}");
+        let is_expected = self.received.insert(index) || self.repeatable.remove(&index) || published[index].is_resent;
+        assert!(is_expected, "event {index} was repeated: {self:?}");
         self.uncovered.insert(index);
         self.replayed += usize::from(!self.is_live);
         self.check(published, (0..index).filter(|earlier| published[*earlier].session == published[index].session));
@@ -154,7 +161,13 @@ struct CursorWorld {
     machine: Machine<Relay>,
     published: Vec<Published>,
     /// The unanswered POST of each session. One at a time keeps a session's events in order.
-    posts: BTreeMap<usize, SimConn>,
+    posts: BTreeMap<usize, (SimConn, String)>,
+    /// The stored history, if the relay has one.
+    disk: Option<Rc<RefCell<SimulatedDisk>>>,
+    /// The POSTs that were refused because the disk failed.
+    refusals: usize,
+    /// The lines of refused POSTs by session, which are sent again before the session continues.
+    refused: BTreeMap<usize, String>,
     watchers: Vec<Watcher>,
     is_roomy: bool,
     is_cramped: bool,
@@ -194,6 +207,9 @@ impl CursorWorld {
             machine,
             published,
             posts,
+            disk: None,
+            refusals: 0,
+            refused: BTreeMap::new(),
             watchers,
             is_roomy,
             is_cramped,
@@ -209,8 +225,12 @@ impl CursorWorld {
         if self.posts.contains_key(&session) {
             return;
         }
+        if let Some(lines) = self.refused.remove(&session) {
+            return self.send(session, lines);
+        }
         let mut lines = String::new();
-        for _ in 0..=self.random.below(8) {
+        // A failing disk could store only the later batch of a longer POST.
+        for _ in 0..=self.random.below(if self.disk.is_some() { 4 } else { 8 }) {
             let (agent, is_tool, is_droppable) =
                 (self.random.below(2), self.random.chance(1, 3), self.random.chance(1, 4));
             let (seq, kind) = (self.published.len(), if is_tool { "tool.started" } else { "progress.step" });
@@ -219,10 +239,14 @@ impl CursorWorld {
                 r#"{{"aep":"0.1","id":"e{seq}","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"x","agent":"a{agent}","session":"s{session}","seq":{seq},"severity":"{severity}"}}"#
             );
             lines.push('\n');
-            self.published.push(Published { session, agent, is_tool });
+            self.published.push(Published { session, agent, is_tool, is_resent: false });
         }
+        self.send(session, lines);
+    }
+
+    fn send(&mut self, session: usize, lines: String) {
         let core = self.random.index(self.machine.cores.len());
-        self.posts.insert(session, self.machine.connect(core, publish(lines.into())));
+        self.posts.insert(session, (self.machine.connect(core, publish(lines.clone().into())), lines));
     }
 
     fn connect(&mut self, index: usize) {
@@ -263,12 +287,19 @@ impl CursorWorld {
                 self.cut(index);
             }
         }
-        self.posts.retain(|_, at| {
+        let mut refused = Vec::new();
+        self.posts.retain(|session, (at, lines)| {
             let Some(response) = self.machine.socket(*at).unwrap().answers.pop_front() else { return true };
-            assert_eq!(response.status, 202);
+            if response.status == 503 && self.disk.is_some() {
+                refused.push((*session, std::mem::take(lines)));
+            } else {
+                assert_eq!(response.status, 202);
+            }
             self.machine.disconnect(*at);
             false
         });
+        self.refusals += refused.len();
+        self.refused.extend(refused);
     }
 
     /// Returns the events that the relay holds.
@@ -290,10 +321,15 @@ impl CursorWorld {
     /// Runs until every watcher is connected and up to date, and checks that none lacks an event.
     fn catch_up(&mut self) {
         for _ in 0..100 {
+            if let Some(disk) = &self.disk {
+                disk.borrow_mut().set_failing(false);
+                disk.borrow_mut().pass(100);
+            }
+            std::mem::take(&mut self.refused).into_iter().for_each(|(session, lines)| self.send(session, lines));
             (0..self.watchers.len()).for_each(|index| self.connect(index));
             self.machine.rest(&mut self.random);
             self.receive();
-            if self.watchers.iter().all(|watcher| watcher.is_live) {
+            if self.refused.is_empty() && self.watchers.iter().all(|watcher| watcher.is_live) {
                 let held = self.held();
                 for watcher in &self.watchers {
                     watcher.check(&self.published, 0..self.published.len());
@@ -324,9 +360,13 @@ impl CursorWorld {
             self.receive();
         }
         self.watchers.iter_mut().for_each(Watcher::on_cut);
-        self.posts.clear();
+        let unanswered = std::mem::take(&mut self.posts).into_iter().map(|(session, (_, lines))| (session, lines));
         let next = relays(self.random.pick(&[1, 2, 4]), &self.limits, &mut self.random);
         let ended = std::mem::replace(&mut self.machine, next);
+        if let Some(disk) = self.disk.take() {
+            drop(ended);
+            return self.continue_stored(disk, unanswered.collect());
+        }
         if is_crash {
             self.crashes += 1;
             return;
@@ -353,6 +393,7 @@ impl CursorWorld {
     }
 
     fn step(&mut self) {
+        self.disturb_disk();
         let watcher = self.random.index(self.watchers.len());
         match self.random.below(400) {
             0 | 1 => self.restart(false),

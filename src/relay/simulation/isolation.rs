@@ -23,7 +23,8 @@ const FILTERS: [&[&str]; 3] =
 fn principal(name: &str, filters: &[&str]) -> Arc<Principal> {
     let text = format!("[{}]", filters.join(",")).replace('@', name);
     let list = GrantList::parse_filters(json::scan(text.as_bytes()).unwrap().root).unwrap();
-    let activity = Arc::new(ActivityGrants { publish: list.clone(), read: list.clone(), command: list });
+    let activity =
+        Arc::new(ActivityGrants { publish: list.clone(), read: list.clone(), command: list, ..Default::default() });
     Arc::new(Principal {
         name: name.into(),
         inspect: false,

@@ -6,6 +6,7 @@
 mod check;
 mod client;
 mod cursors;
+mod disk;
 mod isolation;
 mod replay;
 mod scale;
@@ -56,8 +57,12 @@ fn publish(lines: Vec<u8>) -> SimRequest {
 
 /// Runs one seed, and returns a hash of all traffic.
 fn run(seed: u64) -> u64 {
+    run_in(World::new, seed)
+}
+
+fn run_in(create: fn(u64, usize) -> World, seed: u64) -> u64 {
     let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
-    let mut world = World::new(seed, cores);
+    let mut world = create(seed, cores);
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         world.run(STEPS);
         if seed.is_multiple_of(7) {
@@ -97,6 +102,15 @@ fn consumers_receive_what_the_protocol_guarantees() {
     match std::env::var("AEP_SIMULATION_SEED") {
         Ok(seed) => _ = run(seed.parse().unwrap()),
         Err(_) => (0..SEEDS).for_each(|seed| _ = run(seed)),
+    }
+}
+
+/// With a stored history on a slow disk, consumers get what they would if memory evicted nothing.
+#[test]
+fn a_stored_history_makes_up_for_every_eviction() {
+    match std::env::var("AEP_SIMULATION_SEED") {
+        Ok(seed) => _ = run_in(World::stored, seed.parse().unwrap()),
+        Err(_) => (0..SEEDS / 10).for_each(|seed| _ = run_in(World::stored, seed)),
     }
 }
 

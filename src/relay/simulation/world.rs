@@ -5,6 +5,7 @@ mod drain;
 mod publishers;
 
 use super::client::{Client, ModelFilter, PublishedEvent, Start};
+use super::disk::{FOREVER, SimulatedDisk};
 use super::relays;
 use crate::engine::service::Admits;
 use crate::limits::Limits;
@@ -39,7 +40,7 @@ pub(super) struct World {
     pub(super) sessions: Vec<Session>,
     pub(super) clients: Vec<Client>,
     posts: Vec<Post>,
-    /// Whether nothing is ever evicted in this run.
+    /// Whether no event is ever lost in this run.
     pub(super) roomy: bool,
     /// Whether the memory budget is small enough to cause evictions.
     pub(super) cramped: bool,
@@ -50,6 +51,20 @@ pub(super) const WITNESS: usize = 0;
 
 impl World {
     pub(super) fn new(seed: u64, cores: usize) -> Self {
+        let (random, limits, roomy, cramped) = Self::draw_limits(seed);
+        Self::with(random, cores, limits, roomy, cramped)
+    }
+
+    /// Creates a world with a stored history, which loses no event whatever the limits are.
+    pub(super) fn stored(seed: u64, cores: usize) -> Self {
+        let (mut random, limits, _, cramped) = Self::draw_limits(seed);
+        let mut machine = relays(cores, &limits, &mut random);
+        SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+        Self::on(machine, random, true, cramped)
+    }
+
+    /// Returns the limits for a seed, and whether they are roomy or cramped.
+    fn draw_limits(seed: u64) -> (Random, Limits, bool, bool) {
         let mut random = Random(seed);
         let roomy = random.chance(1, 2);
         let cramped = !roomy && random.chance(1, 3);
@@ -61,7 +76,7 @@ impl World {
             replay_bytes_max: if cramped { (12 + random.index(40)) << 10 } else { 1 << 30 },
             ..Limits::default()
         };
-        Self::with(random, cores, limits, roomy, cramped)
+        (random, limits, roomy, cramped)
     }
 
     /// Creates a world in which only the session limit evicts.
@@ -79,6 +94,10 @@ impl World {
 
     fn with(mut random: Random, cores: usize, limits: Limits, roomy: bool, cramped: bool) -> Self {
         let machine = relays(cores, &limits, &mut random);
+        Self::on(machine, random, roomy, cramped)
+    }
+
+    fn on(machine: Machine<Relay>, random: Random, roomy: bool, cramped: bool) -> Self {
         let sessions = (0..10).map(|index| {
             let first_seq = if index % 2 == 0 { 1 } else { 11 };
             Session { first_seq, next_seq: first_seq, busy: false, emitter: None, events: Vec::new() }

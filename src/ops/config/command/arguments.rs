@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use clap::{ArgMatches, Command};
 
 #[cfg(feature = "client")]
+use super::erase::{self, EraseCommand};
+#[cfg(feature = "client")]
 use super::hook::{self, HookCommand};
 use super::scope::SettingScope;
 #[cfg(feature = "client")]
@@ -21,8 +23,22 @@ use crate::ops::relay_url::RelayUrl;
 pub(crate) enum Subcommand {
     #[cfg(feature = "client")]
     Hook(HookCommand),
+    #[cfg(feature = "client")]
+    Erase(EraseCommand),
     CopySessions,
     Migrate,
+}
+
+impl Subcommand {
+    /// Returns the URL of the relay that a client command connects to.
+    #[cfg(feature = "client")]
+    pub(in crate::ops::config) fn url_mut(&mut self) -> Option<&mut RelayUrl> {
+        match self {
+            Self::Hook(command) => Some(&mut command.url),
+            Self::Erase(command) => Some(&mut command.url),
+            Self::CopySessions | Self::Migrate => None,
+        }
+    }
 }
 
 /// The parts of the command line that the released types cannot hold.
@@ -52,6 +68,8 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
     vec![
         #[cfg(feature = "client")]
         (hook::command(), SettingScope::Client),
+        #[cfg(feature = "client")]
+        (erase::command(), SettingScope::Client),
         (copy_sessions(), SettingScope::CopySessions),
         (migrate(), SettingScope::Migrate),
     ]
@@ -81,6 +99,8 @@ impl CommandArguments {
         match matches.subcommand() {
             #[cfg(feature = "client")]
             Some(("hook", given)) => Self { command: HookCommand::read(given).map(Subcommand::Hook), ..none },
+            #[cfg(feature = "client")]
+            Some(("erase", given)) => Self { command: EraseCommand::read(given).map(Subcommand::Erase), ..none },
             #[cfg(feature = "client")]
             Some(("tail", given)) => {
                 Self { last: given.get_one("last").copied(), no_follow: given.get_flag("no-follow"), ..none }

@@ -15,7 +15,7 @@ use crate::wire::json;
 
 /// Large enough for a bundle of all public CAs.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-const TOKEN_KEYS: &[&str] = &["name", "file", "grants", "publish", "read", "command", "inspect", "tenant"];
+const TOKEN_KEYS: &[&str] = &["name", "file", "grants", "publish", "read", "command", "erase", "inspect", "tenant"];
 
 type TomlNode<'a> = Spanned<DeValue<'a>>;
 

@@ -25,6 +25,7 @@ const COMMON: &[(&str, &str)] = &[
     ("port", "Port to listen on [default: 8787]"),
     ("token-file", "Require the bearer token in this file (or set AEP_TOKEN)"),
     ("config", "Read settings from this TOML file"),
+    ("history", "Keep events on disk, across restarts and crashes"),
     ("snapshot", "Keep the replay buffers in this file across restarts"),
     ("admin", "Serve the admin page and API on this port or address"),
     ("log", "Log level: error, warn, info, debug or trace [default: info]"),
@@ -131,8 +132,8 @@ impl CommandLine {
         #[cfg(feature = "client")]
         if self.scope == SettingScope::Client {
             let mut command_arguments = self.command_arguments.with_client_settings(settings)?;
-            if let Some(Subcommand::Hook(hook)) = &mut command_arguments.command {
-                target::resolve_url(&mut hook.url, self.scope, self.url_source, &settings.without_environment())?;
+            if let Some(url) = command_arguments.command.as_mut().and_then(Subcommand::url_mut) {
+                target::resolve_url(url, self.scope, self.url_source, &settings.without_environment())?;
             }
             return Ok(command_arguments);
         }

@@ -22,7 +22,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "data-dir",
         heading: SESSIONS,
-        help: "Directory for the session and account databases. The relay creates it if it is missing",
+        help: "Directory for the history, session and account databases. The relay creates it if it is missing",
         default: Some("default ./aep-relay-data"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),

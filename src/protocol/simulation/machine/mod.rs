@@ -8,11 +8,13 @@ pub(crate) mod drain;
 mod input;
 mod mail;
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::rc::Rc;
 use std::sync::atomic::AtomicUsize;
 
-use super::outbox::{IngestBytes, SimOutbox, Weighed};
+use super::outbox::{FANOUT, IngestBytes, SimOutbox, Weighed};
 use super::random::Random;
 use super::socket::{Exchange, Socket};
 use crate::engine::service::{Admits, ConnId, CoreId, Ending, Work};
@@ -76,12 +78,21 @@ impl<P: Protocol> Core<P> {
     }
 }
 
+/// A thread that gets a chance to run before each iteration of any core.
+pub(crate) trait BackgroundThread<M> {
+    /// Returns the messages that the thread sends.
+    fn step(&mut self, random: &mut Random) -> Vec<(CoreId, M)>;
+
+    fn has_work(&self) -> bool;
+}
+
 pub(crate) struct Machine<P: Protocol> {
     pub(crate) cores: Vec<Core<P>>,
     pub(in crate::protocol::simulation) ingest_bytes: IngestBytes,
     pub(in crate::protocol::simulation) ingest_bytes_max: usize,
     /// Checks the protocol's invariants between callbacks.
     invariants: fn(&P),
+    background: Option<Rc<RefCell<dyn BackgroundThread<P::Mail>>>>,
 }
 
 impl<P: Protocol> Machine<P> {
@@ -102,7 +113,11 @@ impl<P: Protocol> Machine<P> {
             }
         };
         let cores = (0..cores).map(core).collect();
-        Self { cores, ingest_bytes, ingest_bytes_max: limits.stage_bytes(), invariants }
+        Self { cores, ingest_bytes, ingest_bytes_max: limits.stage_bytes(), invariants, background: None }
+    }
+
+    pub(crate) fn set_background(&mut self, thread: Rc<RefCell<dyn BackgroundThread<P::Mail>>>) {
+        self.background = Some(thread);
     }
 
     /// Opens a connection, and delivers its first request at once.
@@ -163,6 +178,10 @@ impl<P: Protocol> Machine<P> {
 
     /// Runs one event loop iteration, with a random amount of input and messages.
     pub(crate) fn turn(&mut self, core: usize, random: &mut Random) {
+        let answers = self.background.as_ref().map(|thread| thread.borrow_mut().step(random));
+        for (to, mail) in answers.into_iter().flatten() {
+            self.post(usize::from(to.0), FANOUT, mail);
+        }
         let admits = self.cores.iter().map(|core| core.out.own_admits()).min();
         let node = &mut self.cores[core];
         node.out.admits = node.out.admits.min(admits.unwrap_or(Admits::Everything));
@@ -291,7 +310,8 @@ impl<P: Protocol> Machine<P> {
                 self.turn(core, random);
             }
             self.check_invariants();
-            if self.cores.iter().all(Core::is_at_rest) {
+            let is_busy = self.background.as_ref().is_some_and(|thread| thread.borrow().has_work());
+            if !is_busy && self.cores.iter().all(Core::is_at_rest) {
                 return;
             }
         }

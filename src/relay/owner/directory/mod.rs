@@ -244,6 +244,15 @@ impl Directory {
         Some(evicted)
     }
 
+    /// Removes a session and its tombstone, so that only a cursor's gap notice shows that it existed. Returns whether
+    /// it was buffered.
+    pub(crate) fn erase(&mut self, name: &str) -> bool {
+        let was_held = self.session(name).and_then(|id| self.evict(id)).is_some();
+        self.tombstones.forget(self.tombstone(name).map_or(0, Marks::evicted_arrival));
+        self.tombstones.remove(&mut self.pool, name);
+        was_held
+    }
+
     /// Evicts a session's lowest events until `bytes` bytes are freed or no event is left. Returns the number evicted.
     pub fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
         occupied(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes))

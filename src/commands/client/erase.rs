@@ -1,0 +1,25 @@
+//! `aep-relay erase SESSION`: erases a session from a relay's memory and disk.
+
+use std::error::Error;
+use std::io::Write;
+
+use super::link::RelayLink;
+use crate::commands::terminal::printable;
+use crate::ops::config::{Config, EraseCommand};
+use crate::wire::json::{Kind, value_at};
+
+pub(in crate::commands) fn run(
+    command: &EraseCommand,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<u8, Box<dyn Error>> {
+    let query: String = form_urlencoded::byte_serialize(command.session.as_bytes()).collect();
+    let answer = RelayLink::configured(&command.url, config).delete(&format!("/history?session={query}"))?;
+    let erased = value_at(&answer, 0).and_then(|answer| answer.member("erased"));
+    let session = printable(&command.session);
+    if erased.ok_or("the relay's answer does not say whether it erased the session")?.kind != Kind::True {
+        return Err(format!("the relay has no events of the session {session}; check its name").into());
+    }
+    writeln!(out, "erased {session}")?;
+    Ok(0)
+}

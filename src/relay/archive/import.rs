@@ -1,0 +1,67 @@
+//! Copies the events of a restored snapshot into the database.
+//!
+//! In a snapshot, events of different owners can share an arrival number, so each number is spread over a range
+//! ([`imported_range`]). Cursors are translated in the same way. A database that is already in use has given those
+//! numbers out, so it appends the events, and the snapshot's cursors get a gap notice.
+
+use super::{incoming, timeline};
+use crate::relay::Relay;
+use crate::relay::buffer::ScanOrder;
+use crate::relay::cursor::imported_range;
+use crate::relay::event::Parser;
+use crate::store::history::{HistoryDatabase, HistoryResult};
+
+/// The events that one commit stores.
+const STEP_EVENTS: usize = 4096;
+
+/// Stores the buffered events of `relays`, and writes them through to the disk. Returns how many were new.
+pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u64) -> HistoryResult<u64> {
+    let Some(first) = relays.first() else { return Ok(0) };
+    let is_unused = database.bounds().last == 0 && database.processes()?.is_empty();
+    let (mut events, mut lost) = (Vec::new(), 0);
+    for directory in relays.iter().map(|relay| relay.owner.directory()) {
+        let evicted = directory.remembered().map(|(_, marks)| marks.evicted_arrival());
+        let trimmed = directory.newest().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
+        lost = evicted.chain(trimmed).fold(lost.max(directory.forgotten_arrival()), u64::max);
+        for (_, session) in directory.held() {
+            directory.scan(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
+                events.push((stored.arrival, directory, session));
+                true
+            });
+        }
+    }
+    events.sort_by_key(|(arrival, ..)| *arrival);
+    let (mut parser, mut count) = (Parser::lenient(first.shared.fingerprinter.clone()), 0);
+    for step in events.chunks(STEP_EVENTS) {
+        database.keep_up(now_ms)?;
+        database.write(|database| {
+            for (arrival, directory, session) in step {
+                if is_unused {
+                    database.skip_to(imported_range(*arrival).0);
+                }
+                let mut result = Ok(false);
+                directory.scan(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
+                    if let Some(event) = parser.parse(stored.raw).ok().as_ref().and_then(incoming) {
+                        result = database.append(&event, now_ms);
+                    }
+                    false
+                });
+                count += u64::from(result?);
+            }
+            Ok(())
+        })?;
+    }
+    // The last process is the one that restored the snapshot. It has made no cursors.
+    let mut processes: Vec<_> = first.owner.timeline().processes().collect();
+    processes.pop();
+    if is_unused && (!events.is_empty() || !processes.is_empty()) {
+        database.write(|database| {
+            database.skip_to(imported_range(first.owner.arrival()).1);
+            database.record_loss(imported_range(lost).1);
+            let last = database.bounds().last;
+            processes.into_iter().for_each(|process| database.add_process(timeline::process_row(process, last, true)));
+            Ok(())
+        })?;
+    }
+    database.sync().map(|()| count)
+}

@@ -1,0 +1,318 @@
+//! The history thread, which keeps the activity relay's events in `history.db` (`docs/history.md`).
+//!
+//! The owners send it batches to store and pages to read (`owner/stored.rs`). It commits all waiting batches together
+//! and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies the
+//! thread and the time, so that the simulation can run the same code step by step.
+
+pub(crate) mod import;
+mod pages;
+mod sessions;
+mod timeline;
+
+use std::collections::VecDeque;
+use std::hash::Hasher;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
+use siphasher::sip::SipHasher13;
+use tracing::{error, info};
+
+use crate::engine::service::CoreId;
+use crate::ops::metrics::FeatureMetrics;
+use crate::relay::buffer::agent_hash;
+use crate::relay::event::{Event, Parser, Scope};
+use crate::relay::mail::archive::{ArchiveLink, ArchiveMail, ArchiveRequest, ArchiveStatus};
+use crate::relay::mail::erase::Erasure;
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::page::PageRequest;
+use crate::relay::mail::{OwnedBatch, RelayMail};
+use crate::relay::{Relay, Shared};
+use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
+use pages::StoredPages;
+
+/// How often commits are written through to the disk, and the age limit is checked.
+const TICK_MS: u64 = 1000;
+/// After a failed write, batches are refused for this long without an attempt.
+const RETRY_MS: u64 = 200;
+/// The pages that are read between two commits.
+const PAGES_PER_STEP: usize = 4;
+/// Errors of one kind are logged at most this often.
+const LOG_INTERVAL_MS: u64 = 60_000;
+
+/// Sends a message to a core.
+pub(crate) type ArchivePost<'a> = dyn FnMut(CoreId, RelayMail) + 'a;
+
+/// The state of the history thread. Times are times of day in milliseconds, which may jump in either direction.
+#[derive(Debug)]
+pub(crate) struct ArchiveWorker {
+    database: HistoryDatabase,
+    shared: Arc<Shared>,
+    status: Arc<ArchiveStatus>,
+    metrics: Arc<FeatureMetrics>,
+    parser: Parser,
+    requests: Receiver<(CoreId, ArchiveRequest)>,
+    /// The request that ended the last wait.
+    first: Option<(CoreId, ArchiveRequest)>,
+    /// The pages to read, each with its owner and its client's core.
+    reads: VecDeque<(CoreId, CoreId, Box<PageRequest>)>,
+    ticked_ms: u64,
+    written_ms: u64,
+    /// Whether the database may have work that waits for a pause in publishing.
+    is_untidy: bool,
+    /// When the last attempt to write failed, unless a later one has succeeded.
+    failed_ms: Option<u64>,
+    /// Whether the current failure to write has been logged, so that its end is logged too.
+    is_failure_logged: bool,
+    /// When a failed write and a failed read were last logged.
+    write_logged_ms: Option<u64>,
+    read_logged_ms: Option<u64>,
+}
+
+impl ArchiveWorker {
+    /// Makes the relays of all cores continue the history in `database`. They must not have any events yet.
+    pub(crate) fn attach<'a>(
+        mut database: HistoryDatabase,
+        relays: impl IntoIterator<Item = &'a mut Relay>,
+        shared: Arc<Shared>,
+        metrics: Arc<FeatureMetrics>,
+    ) -> HistoryResult<Self> {
+        let (sender, requests) = unbounded();
+        let (status, bounds) = (Arc::new(ArchiveStatus::new(shared.owners.cores())), database.bounds());
+        status.set_committed(bounds.last, bounds.disordered);
+        shared.owners.every_core().for_each(|owner| status.raise_lost(owner, bounds.removed.max(bounds.erased)));
+        let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
+        let mut relays = relays.into_iter().peekable();
+        if let Some(first) = relays.peek() {
+            let timeline = Arc::new(timeline::begin_process(&mut database, first.owner.timeline())?);
+            relays.for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
+        }
+        Ok(Self {
+            database,
+            parser: Parser::lenient(shared.fingerprinter.clone()),
+            shared,
+            status,
+            metrics,
+            requests,
+            first: None,
+            reads: VecDeque::new(),
+            ticked_ms: 0,
+            written_ms: 0,
+            is_untidy: true,
+            failed_ms: None,
+            is_failure_logged: false,
+            write_logged_ms: None,
+            read_logged_ms: None,
+        })
+    }
+
+    /// Serves the owners until all have ended. `now_ms` returns the time of day.
+    pub(crate) fn run(mut self, now_ms: impl Fn() -> u64, post: &mut ArchivePost<'_>) {
+        loop {
+            let has_work = self.step(now_ms(), post);
+            let until_tick = TICK_MS.saturating_sub(now_ms().abs_diff(self.ticked_ms));
+            match self.requests.recv_timeout(Duration::from_millis(if has_work { 0 } else { until_tick })) {
+                Ok(request) => self.first = Some(request),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+        }
+        // This only shortens the next start. Closing the database writes it through to the disk.
+        while self.database.tidy() == Ok(true) {}
+    }
+
+    /// Commits the waiting batches and reads a few pages. Returns whether work is left.
+    pub(crate) fn step(&mut self, now_ms: u64, post: &mut ArchivePost<'_>) -> bool {
+        if now_ms.abs_diff(self.ticked_ms) >= TICK_MS {
+            self.tick(now_ms);
+        }
+        let mut batches = Vec::new();
+        let waiting: Vec<_> = self.first.take().into_iter().chain(self.requests.try_iter()).collect();
+        for (owner, request) in waiting {
+            match request {
+                ArchiveRequest::Write(batch) => batches.push((owner, batch)),
+                ArchiveRequest::Read(reader, request) => self.reads.push_back((owner, reader, request)),
+                ArchiveRequest::Erase(erasure) => {
+                    self.write(std::mem::take(&mut batches), now_ms, post);
+                    self.erase(owner, erasure, post);
+                }
+            }
+        }
+        self.write(batches, now_ms, post);
+        for _ in 0..PAGES_PER_STEP {
+            let Some((owner, reader, request)) = self.reads.pop_front() else { break };
+            self.read(owner, reader, *request, now_ms, post);
+        }
+        let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(self.written_ms) >= TICK_MS;
+        if self.is_untidy && is_quiet {
+            // A failure here loses nothing, and the next write reports its cause.
+            self.is_untidy = self.database.tidy() == Ok(true);
+        }
+        !self.reads.is_empty() || (self.is_untidy && is_quiet)
+    }
+
+    /// Enforces the age limit, and writes commits through to the disk.
+    fn tick(&mut self, now_ms: u64) {
+        self.ticked_ms = now_ms;
+        let removed = self.database.bounds().removed;
+        let result = self.database.enforce_limits(now_ms);
+        // This also lets SQLite reuse the write-ahead log, if a full disk keeps that from growing.
+        let synced = self.database.sync();
+        self.is_untidy |= self.database.bounds().removed > removed;
+        self.publish_removed();
+        if let Err(error) = result.and(synced) {
+            self.note_outcome(Err(error), now_ms);
+        }
+        if let Ok((bytes, _)) = self.database.size() {
+            self.metrics.history_bytes.set(bytes);
+        }
+        let oldest_ms = self.database.oldest_ms().unwrap_or(now_ms);
+        self.metrics.history_span_seconds.set(now_ms.saturating_sub(oldest_ms) / 1000);
+    }
+
+    fn write(&mut self, mut batches: Vec<(CoreId, Box<OwnedBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {
+        if batches.is_empty() {
+            return;
+        }
+        let mut is_written = false;
+        if self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS) {
+            let result = self.database.keep_up(now_ms).and_then(|()| {
+                self.database.write(|database| {
+                    batches.iter_mut().map(|(_, batch)| append(database, batch, now_ms)).sum::<HistoryResult<u64>>()
+                })
+            });
+            if let Ok(stored) = result {
+                let bounds = self.database.bounds();
+                self.status.set_committed(bounds.last, bounds.disordered);
+                self.metrics.history_events.add(stored);
+                (is_written, self.is_untidy, self.written_ms) = (true, true, now_ms);
+            }
+            self.publish_removed();
+            self.note_outcome(result.map(drop), now_ms);
+        }
+        if !is_written {
+            self.metrics.history_events_refused.add(batches.iter().map(|(_, owned)| owned.batch.len() as u64).sum());
+        }
+        while let Some(&(owner, _)) = batches.first() {
+            let own = batches.extract_if(.., |(other, _)| *other == owner).map(|(_, batch)| batch).collect();
+            let answer = if is_written { ArchiveMail::Written(own) } else { ArchiveMail::NotWritten(own) };
+            post(owner, RelayNotice::Archive(answer).into());
+        }
+    }
+
+    fn publish_removed(&self) {
+        if let Some(bounds) = self.database.committed_bounds() {
+            self.shared.owners.every_core().for_each(|owner| self.status.raise_lost(owner, bounds.removed));
+        }
+    }
+
+    /// Reports the beginning and the end of a failure to write.
+    fn note_outcome(&mut self, result: HistoryResult<()>, now_ms: u64) {
+        let Err(error) = result else {
+            self.failed_ms = None;
+            if std::mem::take(&mut self.is_failure_logged) {
+                info!("history.db can be written again");
+            }
+            return;
+        };
+        self.failed_ms = Some(now_ms);
+        self.metrics.history_write_errors.increment();
+        if is_due(&mut self.write_logged_ms, now_ms) {
+            self.is_failure_logged = true;
+            error!(%error, "cannot write history.db, so publishers get 503; check the free space in AEP_DATA_DIR");
+        }
+    }
+
+    fn erase(&mut self, owner: CoreId, mut erasure: Box<Erasure>, post: &mut ArchivePost<'_>) {
+        let result = self.database.read(|database| database.session(&erasure.session)).and_then(|session| {
+            self.status.raise_lost(owner, session.map_or(0, |session| session.last_arrival));
+            self.database.erase(&erasure.session)
+        });
+        match result {
+            Ok(was_found) => erasure.was_found = was_found,
+            Err(error) => {
+                erasure.has_failed = true;
+                error!(%error, "cannot erase a session from history.db completely; repeat the request");
+            }
+        }
+        self.is_untidy = true;
+        post(owner, RelayNotice::Archive(ArchiveMail::Erased(erasure)).into());
+    }
+
+    fn read(&mut self, owner: CoreId, reader: CoreId, request: PageRequest, now_ms: u64, post: &mut ArchivePost<'_>) {
+        let requester = request.requester;
+        let (parser, shared, lost) = (&mut self.parser, &*self.shared, self.status.lost(owner));
+        let page = self.database.read(|database| {
+            StoredPages { database, shared, owner, lost: lost.max(database.bounds().removed) }.read(parser, request)
+        });
+        self.metrics.history_pages.increment();
+        match page {
+            Ok(Some(page)) => return post(owner, RelayNotice::Archive(ArchiveMail::Page(reader, page)).into()),
+            Ok(None) => {}
+            Err(error) => {
+                self.metrics.history_read_errors.increment();
+                if is_due(&mut self.read_logged_ms, now_ms) {
+                    error!(%error, "cannot read history.db, so clients must retry; if it is damaged, restore a backup");
+                }
+            }
+        }
+        post(reader, RelayNotice::Archive(ArchiveMail::Unreadable(requester)).into());
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.requests.is_empty() || !self.reads.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn database(&mut self) -> &mut HistoryDatabase {
+        &mut self.database
+    }
+
+    #[cfg(test)]
+    pub(crate) fn into_database(self) -> HistoryDatabase {
+        self.database
+    }
+}
+
+/// Returns whether an error may be logged now, and if so records the time.
+fn is_due(logged_ms: &mut Option<u64>, now_ms: u64) -> bool {
+    let is_due = logged_ms.is_none_or(|logged| now_ms.abs_diff(logged) >= LOG_INTERVAL_MS);
+    if is_due {
+        *logged_ms = Some(now_ms);
+    }
+    is_due
+}
+
+/// Numbers a batch's events and stores those that are new and have a session. Returns how many it stored.
+fn append(database: &mut HistoryDatabase, owned: &mut OwnedBatch, now_ms: u64) -> HistoryResult<u64> {
+    owned.arrival = database.bounds().last;
+    let mut stored = 0;
+    for (index, event) in (0..).zip(owned.batch.events()) {
+        match incoming(&event) {
+            Some(event) if database.append(&event, now_ms)? => stored += 1,
+            Some(_) => owned.stored_before.push(index),
+            None => database.skip_to(database.bounds().last + 1),
+        }
+    }
+    Ok(stored)
+}
+
+/// Returns what is stored of an event, or `None` if it has no session.
+fn incoming<'a>(event: &Event<'a>) -> Option<IncomingEvent<'a>> {
+    // The key is fixed, because later processes compare the hashes. Only events of one session are compared, and a
+    // client that may publish to a session can already suppress an event by using its id first.
+    let mut identity = SipHasher13::new();
+    identity.write(&(event.source().len() as u64).to_le_bytes());
+    identity.write(event.source().as_bytes());
+    identity.write(event.id().as_bytes());
+    Some(IncomingEvent {
+        session: event.session()?,
+        // A command's `agent` names its sender, not the session's agent.
+        agent: if event.scope() == Scope::Command { 0 } else { agent_hash(event.agent()) },
+        position: event.position().map(sessions::placement_of),
+        identity: identity.finish().cast_signed(),
+        time_ms: event.time_ms(),
+        json: event.raw(),
+    })
+}

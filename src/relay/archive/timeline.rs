@@ -1,0 +1,26 @@
+//! Records each relay process in the database, so that later processes can resume its cursors.
+
+use crate::limits::CORES_MAX;
+use crate::protocol::owners::Owners;
+use crate::relay::cursor::{CursorTimeline, StoredProcess};
+use crate::store::history::{HistoryDatabase, HistoryResult, ProcessRow};
+
+/// Records the process that `own` belongs to. Returns its timeline as the continuation of the stored processes.
+pub(super) fn begin_process(database: &mut HistoryDatabase, own: &CursorTimeline) -> HistoryResult<CursorTimeline> {
+    let (earlier, last) = (database.processes()?, database.bounds().last);
+    let ends = earlier.iter().skip(1).map(|next| next.began_after).chain([last]);
+    let valid = earlier.iter().zip(ends).filter(|(row, _)| (1..=CORES_MAX).contains(&row.cores.into()));
+    let stored = valid.map(|(row, end)| {
+        let owners = Owners::with_keys(row.cores.into(), row.keys);
+        StoredProcess { id: row.id, owners, end, is_imported: row.is_imported }
+    });
+    let timeline = own.continuing_stored(stored.collect());
+    own.processes().for_each(|process| database.add_process(process_row(process, last, false)));
+    // After a failure, the first commit that succeeds records the process.
+    let _unrecorded = database.write(|_| Ok(()));
+    Ok(timeline)
+}
+
+pub(super) fn process_row((id, owners): (u64, Owners), began_after: u64, is_imported: bool) -> ProcessRow {
+    ProcessRow { id, cores: owners.cores() as u16, keys: owners.keys(), began_after, is_imported }
+}

@@ -1,0 +1,85 @@
+//! `DELETE /history` on the client's core: checks the request, sends it to the session's owner and responds
+//! (`docs/protocol-activity.md` §11).
+
+use tracing::info;
+
+use crate::base::excerpt::excerpt;
+use crate::engine::service::{ConnId, ConnName, Outbox, Response, Verdict};
+use crate::ops::auth::AUDIT_TARGET;
+use crate::protocol::AccessRefusal;
+use crate::protocol::principal::Principal;
+use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
+use crate::relay::Relay;
+use crate::relay::filter::grants::ActivityGrants;
+use crate::relay::mail::erase::Erasure;
+use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::wire::http1::answer::json_response;
+use crate::wire::json::ObjectWriter;
+use crate::wire::url::Target;
+
+const NO_TOKEN: &str = "this relay has no token, so it erases nothing; set AEP_TOKEN on the relay and send that token";
+const NO_GRANT: &str = "the token does not have permission to erase this session";
+const NO_SESSION: &str =
+    "session: name the session to erase; it is erased whole, so omit filter, until, before and limit";
+const IN_CLUSTER: &str = "a cluster keeps its events in NATS, and a relay cannot erase them there; purge the session's \
+                          subject as the manual's cluster page describes";
+const UNFINISHED: &str = "the session could not be erased from the disk completely; see the relay's log, and retry";
+
+/// The error code for a request that the relay's configuration does not support.
+#[derive(Debug, Clone, Copy)]
+struct UnsupportedRequest;
+
+impl WireCode for UnsupportedRequest {
+    fn row(self) -> (&'static str, u16) {
+        ("unsupported", 501)
+    }
+}
+
+impl Relay {
+    /// Begins an erasure, or refuses it. Without a principal, the client has the main token or needs none.
+    pub(super) fn erase(&mut self, conn: ConnId, target: Target<'_>, principal: Option<&Principal>) -> Verdict {
+        let session = match self.session_to_erase(target, principal) {
+            Ok(session) => session,
+            Err(response) => return Verdict::Respond(response),
+        };
+        let (name, principal) = (ConnName(self.core, conn), principal.map_or("AEP_TOKEN", |by| &by.name));
+        info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), "erasing a session");
+        let owner = self.shared.owners.owner_of(&*session);
+        let erasure = Box::new(Erasure { conn, session, was_found: false, has_failed: false });
+        self.erasures += 1;
+        self.sent.push_back((owner, RelayMail::Owner(OwnerInput::Erase(erasure))));
+        Verdict::Later
+    }
+
+    fn session_to_erase(&self, target: Target<'_>, principal: Option<&Principal>) -> Result<Box<str>, Response> {
+        let forbidden = |detail| refusal::access_response(AccessRefusal::NotGranted(detail));
+        if self.cluster.is_some() {
+            return Err(Refusal::new(UnsupportedRequest, IN_CLUSTER).response(Vec::new()));
+        }
+        if !self.shared.control {
+            return Err(forbidden(NO_TOKEN));
+        }
+        // A client that adds `filter` or `until` expects less to be erased than the whole session.
+        let is_narrowed = ["filter", "until", "before", "limit"].iter().any(|name| target.first_lossy(name).is_some());
+        let session = target.first_lossy("session").filter(|session| !session.is_empty() && !is_narrowed);
+        let session = session.ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
+        if principal.is_some_and(|principal| !ActivityGrants::of(principal).erase.reveals(&session, None)) {
+            return Err(forbidden(NO_GRANT));
+        }
+        Ok(session.into())
+    }
+
+    /// Responds once the owner has erased the session.
+    pub(super) fn on_erased(&mut self, out: &mut dyn Outbox, erasure: &Erasure) {
+        self.erasures -= 1;
+        if erasure.has_failed {
+            let refusal = Refusal::new(HttpCode::Busy, UNFINISHED);
+            return out.respond(erasure.conn, refusal.response(refusal::come_back_later()));
+        }
+        out.extra_metrics().sessions_erased.add(erasure.was_found.into());
+        let mut body = ObjectWriter::default();
+        body.string("session", &erasure.session);
+        body.raw("erased", if erasure.was_found { b"true" } else { b"false" });
+        out.respond(erasure.conn, json_response(200, Vec::new(), body.finish()));
+    }
+}

@@ -1,0 +1,53 @@
+//! Handles the history thread's answers, and tells publishers about events that could not be stored.
+
+use crate::engine::service::{ConnId, CoreId, Outbox};
+use crate::relay::Relay;
+use crate::relay::ingest::unstored_response;
+use crate::relay::mail::archive::ArchiveMail;
+use crate::relay::mail::page::PageRequester;
+use crate::relay::mail::{OwnerInput, Receipt};
+use crate::relay::{history, owner};
+
+impl Relay {
+    #[inline(never)]
+    pub(super) fn on_archive_mail(&mut self, out: &mut dyn Outbox, mail: ArchiveMail) {
+        match mail {
+            ArchiveMail::Written(batches) => {
+                batches.into_iter().for_each(|batch| self.owner.on_archived(OwnerInput::Events(batch)));
+            }
+            ArchiveMail::NotWritten(batches) => {
+                batches.into_iter().for_each(|batch| self.owner.on_archived(OwnerInput::Unstored(batch)));
+            }
+            ArchiveMail::Erased(erasure) => self.owner.on_archived(OwnerInput::Erase(erasure)),
+            ArchiveMail::Page(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
+            ArchiveMail::Unreadable(PageRequester::History(number)) => {
+                if let Some(conn) = self.histories.abandon(number) {
+                    out.respond(conn, history::unreadable());
+                }
+            }
+            ArchiveMail::Unreadable(PageRequester::Subscription(sub)) => {
+                if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
+                    self.reader.dismiss(out, conn);
+                }
+                self.reader.abandon_page(out, &mut self.sent, sub);
+            }
+        }
+    }
+
+    /// Handles an owner's notice that it will acknowledge a batch without having stored it.
+    #[cold]
+    pub(super) fn on_unstored(&mut self, out: &mut dyn Outbox, owner: CoreId, receipt: Receipt) {
+        if let Receipt::Post(job) = receipt {
+            return self
+                .ingest
+                .fail_post(job, owner)
+                .into_iter()
+                .for_each(|conn| out.respond(conn, unstored_response()));
+        }
+        // A batch does not record its WebSockets, so every client with unconfirmed events must reconnect.
+        let unconfirmed = self.parties.all().iter().filter(|(_, party)| party.published || party.awaiting);
+        let conns: Vec<ConnId> = unconfirmed.map(|(conn, _)| conn).collect();
+        self.reader.flush_classes(out);
+        conns.into_iter().for_each(|conn| self.reader.dismiss(out, conn));
+    }
+}

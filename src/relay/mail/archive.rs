@@ -1,0 +1,82 @@
+//! The interface between the owners and the history thread (`relay/archive/`): their messages and shared counters.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crossbeam_channel::Sender;
+
+use super::OwnedBatch;
+use super::erase::Erasure;
+use super::page::{Page, PageRequest, PageRequester};
+use crate::engine::service::CoreId;
+
+/// An owner's connection to the history thread, which ends when all of them are dropped.
+#[derive(Debug, Clone)]
+pub(crate) struct ArchiveLink {
+    /// Takes each request with its owner. It never blocks.
+    pub(crate) requests: Sender<(CoreId, ArchiveRequest)>,
+    pub(crate) status: Arc<ArchiveStatus>,
+}
+
+/// The arrival numbers that the history thread publishes. It does so before it sends the answers that they affect.
+#[derive(Debug)]
+pub(crate) struct ArchiveStatus {
+    committed: AtomicU64,
+    disordered: AtomicU64,
+    lost: Box<[AtomicU64]>,
+}
+
+impl ArchiveStatus {
+    pub(crate) fn new(cores: usize) -> Self {
+        let zero = || AtomicU64::new(0);
+        Self { committed: zero(), disordered: zero(), lost: (0..cores).map(|_| zero()).collect() }
+    }
+
+    /// Returns the highest number that has been committed. Events that are sent to the thread later get higher ones.
+    pub(crate) fn committed(&self) -> u64 {
+        self.committed.load(Ordering::Acquire)
+    }
+
+    /// Returns the number of the last event that arrived out of order.
+    pub(crate) fn disordered(&self) -> u64 {
+        self.disordered.load(Ordering::Acquire)
+    }
+
+    /// Returns the highest number that may belong to a removed or erased event of this owner.
+    pub(crate) fn lost(&self, owner: CoreId) -> u64 {
+        self.lost[usize::from(owner.0)].load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_committed(&self, committed: u64, disordered: u64) {
+        self.disordered.store(disordered, Ordering::Release);
+        self.committed.store(committed, Ordering::Release);
+    }
+
+    pub(crate) fn raise_lost(&self, owner: CoreId, arrival: u64) {
+        self.lost[usize::from(owner.0)].fetch_max(arrival, Ordering::AcqRel);
+    }
+}
+
+/// A message from an owner to the history thread. Writes and erasures are answered in order.
+#[derive(Debug)]
+pub(crate) enum ArchiveRequest {
+    Write(Box<OwnedBatch>),
+    Erase(Box<Erasure>),
+    /// Read a page for a client on the given core.
+    Read(CoreId, Box<PageRequest>),
+}
+
+/// A message from the history thread.
+#[derive(Debug)]
+pub enum ArchiveMail {
+    /// To the owner: its oldest unanswered batches, with their arrival numbers.
+    Written(Vec<Box<OwnedBatch>>),
+    /// To the owner: its oldest unanswered batches, none of which was stored.
+    NotWritten(Vec<Box<OwnedBatch>>),
+    /// To the owner: its oldest unanswered request, an erasure, with the result on disk.
+    Erased(Box<Erasure>),
+    /// To the owner: a page for a client on the given core.
+    Page(CoreId, Page),
+    /// To the client's core: the page cannot be read, so the client must retry.
+    Unreadable(PageRequester),
+}

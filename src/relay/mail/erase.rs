@@ -1,0 +1,15 @@
+//! A `DELETE /history` request on its way to the session's owner and back.
+
+use crate::engine::service::ConnId;
+
+/// A session to erase, and the result so far.
+#[derive(Debug)]
+pub struct Erasure {
+    /// The client's connection, on the core that sent the request.
+    pub(crate) conn: ConnId,
+    pub(crate) session: Box<str>,
+    /// Whether memory or the disk had events of the session.
+    pub(crate) was_found: bool,
+    /// Whether the session may still be on disk.
+    pub(crate) has_failed: bool,
+}

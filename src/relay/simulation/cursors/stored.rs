@@ -1,0 +1,86 @@
+//! Cursor consumers of a relay with a stored history, whose disk is slow or fails, and which crashes often.
+
+use std::time::Duration;
+
+use super::*;
+use crate::relay::simulation::disk::FOREVER;
+
+impl CursorWorld {
+    fn stored(seed: u64, age: Duration) -> Self {
+        let mut world = Self::new(seed);
+        world.disk = Some(SimulatedDisk::attach(&mut world.machine, SimulatedDisk::empty_database(age), 1));
+        // Memory evicts as the seed decides, but only the age limit loses events.
+        (world.is_roomy, world.is_cramped) = (age == FOREVER, age != FOREVER);
+        world
+    }
+
+    /// Continues the stored history with the new machine, and repeats the POSTs that were not answered.
+    pub(super) fn continue_stored(&mut self, disk: Rc<RefCell<SimulatedDisk>>, unanswered: Vec<(usize, String)>) {
+        let (database, now_ms) = SimulatedDisk::crash(disk);
+        self.disk = Some(SimulatedDisk::attach(&mut self.machine, database, now_ms));
+        for (session, lines) in unanswered {
+            // The events may be stored already. Live consumers then get them again, as they get any duplicate.
+            let count = lines.lines().count();
+            let events = self.published.iter_mut().rev().filter(|event| event.session == session);
+            events.take(count).for_each(|event| event.is_resent = true);
+            self.send(session, lines);
+        }
+    }
+
+    /// Changes the disk's condition at random, and lets time pass.
+    pub(super) fn disturb_disk(&mut self) {
+        let Some(disk) = self.disk.clone() else { return };
+        disk.borrow_mut().pass(20);
+        match self.random.below(200) {
+            0 => disk.borrow_mut().set_failing(true),
+            1..=5 => disk.borrow_mut().set_failing(false),
+            6 => disk.borrow_mut().stall(100),
+            7 | 8 => {
+                drop(disk);
+                self.restart(true);
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks that every published event is stored exactly once.
+    fn check_stored(&mut self) {
+        let mut held = self.held();
+        held.sort_unstable();
+        assert_eq!(held, (0..self.published.len()).collect::<Vec<_>>());
+    }
+}
+
+/// Returns the numbers of gap notices and of refused POSTs.
+fn run_seeds(age: Duration) -> (usize, usize) {
+    let only = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
+    let (mut gaps, mut refusals) = (0, 0);
+    for seed in only.map_or(0..SEEDS / 10, |seed| seed..seed + 1) {
+        let mut world = CursorWorld::stored(seed, age);
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            world.run();
+            if age == FOREVER {
+                world.check_stored();
+            }
+        }));
+        if let Err(panic) = outcome {
+            eprintln!("simulation failed: AEP_SIMULATION_SEED={seed}");
+            resume_unwind(panic);
+        }
+        gaps += world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
+        refusals += world.refusals;
+    }
+    (gaps, refusals)
+}
+
+#[test]
+fn crashes_and_a_slow_or_failing_disk_lose_no_accepted_event_and_cause_no_gap() {
+    let (gaps, refusals) = run_seeds(FOREVER);
+    assert!(gaps == 0 && refusals > 0, "{gaps} gaps, {refusals} refused POSTs");
+}
+
+#[test]
+fn events_that_the_age_limit_removes_are_delivered_or_covered_by_a_gap() {
+    let (gaps, _) = run_seeds(Duration::from_millis(300));
+    assert!(gaps > 0, "no consumer fell behind the age limit");
+}

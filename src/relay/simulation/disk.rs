@@ -1,0 +1,106 @@
+//! The history thread as the simulation runs it: step by step, on a database in memory that can be slow or fail.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{publish, relays};
+use crate::engine::service::CoreId;
+use crate::limits::Limits;
+use crate::protocol::simulation::machine::{BackgroundThread, Machine};
+use crate::protocol::simulation::random::Random;
+use crate::protocol::simulation::socket::SimRequest;
+use crate::relay::archive::ArchiveWorker;
+use crate::relay::{Relay, RelayMail};
+use crate::store::history::{HistoryDatabase, RetentionLimits};
+
+/// An age limit that no simulation reaches.
+pub(super) const FOREVER: Duration = Duration::from_secs(1 << 30);
+
+pub(super) struct SimulatedDisk {
+    worker: ArchiveWorker,
+    now_ms: u64,
+    /// The iterations of any core that pass before the thread runs again.
+    pause: u64,
+}
+
+impl SimulatedDisk {
+    pub(super) fn empty_database(age: Duration) -> HistoryDatabase {
+        HistoryDatabase::in_memory(RetentionLimits { bytes: 1 << 30, age })
+    }
+
+    /// Gives the relays of a new machine the history in `database`.
+    pub(super) fn attach(machine: &mut Machine<Relay>, database: HistoryDatabase, now_ms: u64) -> Rc<RefCell<Self>> {
+        let shared = Arc::clone(&machine.cores[0].protocol.shared);
+        let relays = machine.cores.iter_mut().map(|core| &mut core.protocol);
+        let worker = ArchiveWorker::attach(database, relays, shared, Arc::default()).unwrap();
+        let disk = Rc::new(RefCell::new(Self { worker, now_ms, pause: 0 }));
+        machine.set_background(disk.clone());
+        disk
+    }
+
+    /// Ends the thread as a crash does, so that the requests which it has not handled are lost. Returns the database
+    /// and the time.
+    pub(super) fn crash(disk: Rc<RefCell<Self>>) -> (HistoryDatabase, u64) {
+        let Self { worker, now_ms, .. } = Rc::into_inner(disk).expect("the machine should be gone").into_inner();
+        let mut database = worker.into_database();
+        database.forget_memory();
+        (database, now_ms)
+    }
+
+    pub(super) fn pass(&mut self, milliseconds: u64) {
+        self.now_ms += milliseconds;
+    }
+
+    pub(super) fn set_failing(&mut self, fails: bool) {
+        self.worker.database().fail_commits(fails);
+    }
+
+    pub(super) fn stall(&mut self, iterations: u64) {
+        self.pause = iterations;
+    }
+}
+
+impl BackgroundThread<RelayMail> for SimulatedDisk {
+    fn step(&mut self, random: &mut Random) -> Vec<(CoreId, RelayMail)> {
+        let mut answers = Vec::new();
+        if self.pause > 0 {
+            self.pause -= 1;
+        } else {
+            self.worker.step(self.now_ms, &mut |core, mail| answers.push((core, mail)));
+            self.pause = if random.chance(1, 20) { random.below(30) } else { random.below(2) };
+        }
+        answers
+    }
+
+    fn has_work(&self) -> bool {
+        self.worker.has_requests()
+    }
+}
+
+#[test]
+fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
+    let (mut random, limits) = (Random(1), Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() });
+    let mut machine = relays(2, &limits, &mut random);
+    let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+    disk.borrow_mut().stall(u64::MAX);
+    let mut run = |machine: &mut Machine<Relay>| (0..100).for_each(|turn| machine.turn(turn % 2, &mut random));
+    let event = |seq: usize| {
+        let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
+        format!(r#"{{{envelope},"id":"e{seq}","session":"s{}","seq":{seq}}}"#, seq % 7)
+    };
+    let posts: Vec<_> = (0..200).map(|seq| machine.connect(seq % 2, publish(event(seq).into()))).collect();
+    run(&mut machine);
+    let stream = machine.connect(0, SimRequest::new("GET /stream?cursor=now", ""));
+    run(&mut machine);
+    let received = |machine: &mut Machine<Relay>| String::from_utf8(machine.socket(stream).unwrap().received.clone());
+    let opening = received(&mut machine).unwrap();
+    assert!(opening.contains(": live") && !opening.contains("data:"), "{opening}");
+    assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers.is_empty()));
+    assert!(machine.cores.iter().all(|core| core.protocol.ingest.has_ready()), "there is no backpressure");
+    disk.borrow_mut().stall(0);
+    machine.rest(&mut random);
+    assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers[0].status == 202));
+    assert_eq!(received(&mut machine).unwrap().matches("data:").count(), posts.len());
+}

@@ -1,0 +1,81 @@
+//! Opens `history.db`, imports a snapshot into it, and starts the history thread.
+
+use std::error::Error;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::SystemTime;
+
+use super::{AllMail, snapshot};
+use crate::base::listen_address::ListenAddress;
+use crate::engine::service::CoreId;
+use crate::engine::{Poster, spawn};
+use crate::gateway::OneOf;
+use crate::limits::Limits;
+use crate::ops::config::Config;
+use crate::ops::metrics::Metrics;
+use crate::protocol::moment::milliseconds;
+use crate::relay::archive::{ArchiveWorker, import};
+use crate::relay::{Relay, Shared};
+use crate::store::StoreError;
+use crate::store::history::{HISTORY_FILE, HistoryDatabase, RetentionLimits};
+
+/// Names the history thread and its metrics.
+pub(super) const HISTORY: &str = "history";
+
+/// Locks and opens the database, if history is on.
+pub(super) fn open(config: &Config) -> Result<Option<HistoryDatabase>, StoreError> {
+    let limits = config.history.map(|history| RetentionLimits { bytes: history.bytes as u64, age: history.age });
+    limits.map(|limits| HistoryDatabase::open(&config.data_dir, limits)).transpose()
+}
+
+/// Connects the relays to a new history thread, which ends after them.
+pub(super) fn start(
+    mut database: HistoryDatabase,
+    config: &Config,
+    (relays, shared): (&mut [Relay], &Arc<Shared>),
+    (address, poster): (&ListenAddress, Poster<AllMail>),
+    metrics: &Metrics,
+) -> Result<JoinHandle<()>, Box<dyn Error>> {
+    let file = config.data_dir.join(HISTORY_FILE);
+    // On a full disk, the relay must still start and serve what it has stored.
+    let _unwritten = database.write_address(&address.to_string());
+    if let Some(path) = &config.snapshot {
+        import_snapshot(&mut database, path, config, shared)
+            .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))?;
+    }
+    let worker = ArchiveWorker::attach(database, relays, Arc::clone(shared), metrics.thread_features(HISTORY))
+        .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
+    let run = move || worker.run(now_ms, &mut |core, mail| poster.send_fanout(core, OneOf::First(mail)));
+    Ok(spawn(HISTORY, run).map_err(|error| format!("cannot start the history thread: {error}"))?)
+}
+
+/// Moves the snapshot's events into the database, and restores its claims. An erasure cannot reach a snapshot, so its
+/// files are deleted.
+fn import_snapshot(
+    database: &mut HistoryDatabase,
+    path: &Path,
+    config: &Config,
+    shared: &Shared,
+) -> Result<(), Box<dyn Error>> {
+    // Temporary buffers take the whole snapshot, whatever the limits are now.
+    let unlimited = u32::MAX as usize;
+    let replay_bytes_max = config.limits.replay_bytes_max.saturating_add(snapshot::size(path).saturating_mul(16));
+    let limits =
+        Limits { buffer_events_max: unlimited, sessions_max: unlimited, replay_bytes_max, ..config.limits.clone() };
+    let buffers = Arc::new(Shared::new(limits, 1, false));
+    let mut relays = [Relay::new(CoreId(0), buffers, Arc::default())];
+    if snapshot::restore(path, &mut relays, &shared.counts.lapsed_claims, false) {
+        let events = import::import(database, &relays, now_ms())?;
+        if events > 0 {
+            tracing::info!(events, "snapshot imported into the history");
+        }
+        snapshot::remove(path)?;
+    }
+    snapshot::remove_copies(path);
+    Ok(())
+}
+
+fn now_ms() -> u64 {
+    milliseconds(SystemTime::now())
+}

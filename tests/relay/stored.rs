@@ -1,0 +1,286 @@
+//! `--history`: events on disk, through crashes, eviction, retention, a full disk and a restored backup.
+
+mod erasure;
+mod kills;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::cursor::client::{CursorStream, Received, replayed};
+use crate::history::{column, pages};
+use crate::support::*;
+
+const TOKEN: &str = "sesame";
+/// Limits under which memory holds almost nothing.
+const TINY_MEMORY: [(&str, &str); 2] = [("AEP_BUFFER", "2"), ("AEP_MAX_SESSIONS", "2")];
+
+fn start_with(
+    directory: &Path,
+    cores: usize,
+    settings: &[(&str, &str)],
+    configure: impl FnOnce(&mut Options),
+) -> Relay {
+    Relay::start(|options| {
+        options.token(TOKEN).env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()).env("AEP_CORES", cores);
+        settings.iter().for_each(|(name, value)| _ = options.env(name, value));
+        configure(options);
+    })
+}
+
+fn start(directory: &Path, cores: usize, settings: &[(&str, &str)]) -> Relay {
+    start_with(directory, cores, settings, |_| {})
+}
+
+/// Builds the events with `seqs` of the sessions `s0` to `s5`.
+fn six_sessions(seqs: std::ops::Range<u64>) -> Vec<String> {
+    seqs.flat_map(|seq| (0..6).map(move |session| event(&format!("s{session}"), seq).build())).collect()
+}
+
+fn large(session: &str, seq: u64) -> String {
+    event(session, seq).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(10_000))).build()
+}
+
+#[track_caller]
+fn replay(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<String> {
+    Sse::replay(relay, parameters).iter().map(|message| message.data().to_owned()).collect()
+}
+
+fn sorted(mut events: Vec<String>) -> Vec<String> {
+    events.sort();
+    events
+}
+
+fn cursor_now(relay: &Relay) -> String {
+    CursorStream::now(relay, "{}").cursor
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).unwrap().map(|file| file.unwrap().path()).collect()
+}
+
+fn command(arguments: &[&str], directory: &Path) -> Command {
+    let mut command = Options::default().env("AEP_DATA_DIR", directory.display()).command();
+    command.args(arguments);
+    command
+}
+
+#[test]
+fn without_the_setting_the_relay_writes_no_file() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[("AEP_HISTORY", "off")]);
+    relay.publish(&six_sessions(0..2));
+    assert_eq!(relay.get("/history").json().get("recent_cursor"), None);
+    assert!(relay.term().success() && !directory.exists());
+}
+
+#[test]
+fn a_cluster_refuses_the_setting() {
+    let arguments = ["--history", "--cluster-url", "nats://127.0.0.1:1", "check-config"];
+    let output = command(&arguments, &scratch("history")).output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{error}");
+    assert!(!cfg!(feature = "cluster") || error.contains("a cluster keeps its history in NATS"), "{error}");
+}
+
+#[test]
+fn confirmed_events_and_commands_survive_a_kill_in_private_files() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 3, &[]);
+    let mut sent = six_sessions(0..3);
+    relay.publish(&sent);
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    let own = [event("w", 0).build(), crate::support::command("control.cancel", "w").build(), event("w", 1).build()];
+    agent.text(&own[0]);
+    agent.sync();
+    let mut controller = Ws::hello(&relay, "consumer", "controller");
+    controller.text(&own[1]);
+    agent.expect(&own[1..2]);
+    agent.text(&own[2]);
+    agent.sync();
+    relay.kill();
+    for path in files(&directory).into_iter().chain([directory.clone()]) {
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o077, 0, "{}", path.display());
+    }
+    let relay = start(&directory, 2, &[]);
+    assert_eq!(replay(&relay, &[("filter", r#"{"session":"w"}"#)]), own);
+    // A publisher that lost its connection sends its events again.
+    relay.publish(&sent);
+    sent.extend(own);
+    assert_eq!(sorted(replay(&relay, &[])), sorted(sent));
+    assert_eq!((relay.metric("history_events", ""), relay.metric("duplicates", "")), (0, 18));
+}
+
+#[test]
+fn cursors_and_positions_resume_evicted_events_across_kills_and_core_counts() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 4, &TINY_MEMORY);
+    relay.publish(&six_sessions(0..2));
+    let (cursor, mut missed) = (cursor_now(&relay), Vec::new());
+    for (round, cores) in (1..).zip([1, 3, 2]) {
+        let events = six_sessions(10 * round..10 * round + 10);
+        relay.publish(&events);
+        missed.extend(events);
+        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&[], &missed));
+        relay.kill();
+        relay = start(&directory, cores, &TINY_MEMORY);
+        let of_s4: Vec<String> = missed.iter().filter(|event| event.contains(r#""s4""#)).cloned().collect();
+        assert_eq!(CursorStream::resume(&relay, r#"{"session":"s4"}"#, &cursor).replay(), replayed(&[], &of_s4));
+        assert_eq!(
+            replay(&relay, &[("filter", r#"{"session":"s4"}"#), ("from", r#"[{"session":"s4","epoch":0,"seq":1}]"#)]),
+            of_s4
+        );
+    }
+    let mut stream = CursorStream::resume(&relay, "{}", &cursor);
+    assert_eq!(stream.replay(), replayed(&[], &missed));
+    let live = six_sessions(50..51);
+    relay.publish(&live);
+    assert_eq!(stream.events(6), sorted(live));
+}
+
+#[test]
+fn a_replay_of_everything_sorts_each_session_by_position() {
+    let relay = start(&scratch("history"), 2, &TINY_MEMORY);
+    let events = numbered("s", 0..9);
+    relay.publish(&[4, 0, 8, 2, 1, 7, 3, 6, 5].map(|seq| &events[seq]));
+    assert_eq!(replay(&relay, &[]), events);
+    let mut stream = CursorStream::open(&relay, &[("cursor", "start")], &[]);
+    assert_eq!((0..9).flat_map(|_| stream.events(1)).collect::<Vec<_>>(), events);
+}
+
+#[test]
+fn history_pages_reach_everything_on_disk_and_start_at_a_time() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 3, &TINY_MEMORY);
+    let at = |minute: u64| format!("2026-03-01T12:{minute:02}:00Z");
+    for session in 0..9 {
+        let events = (session..20).map(|seq| event(&format!("s{session}"), seq).text("time", &at(seq)).build());
+        relay.publish(&events.collect::<Vec<_>>());
+    }
+    relay.kill();
+    let relay = start(&directory, 2, &TINY_MEMORY);
+    let all = |parameters: &[(&str, &str)], list, member| -> Vec<Value> {
+        pages(&relay, parameters).iter().flat_map(|page| column(page, list, member)).collect()
+    };
+    assert_eq!(all(&[("limit", "2")], "sessions", "events"), (12..=20).collect::<Vec<_>>());
+    assert_eq!(all(&[("limit", "2"), ("until", &at(2))], "sessions", "events"), [1, 2, 3]);
+    assert_eq!(all(&[("session", "s0"), ("limit", "1")], "events", "seq"), (0..20).rev().collect::<Vec<_>>());
+    let until = [("session", "s0"), ("limit", "3"), ("until", "2026-03-01T13:04:30+01:00")];
+    assert_eq!(all(&until, "events", "seq"), [2, 3, 4, 0, 1]);
+    let page = relay.get("/history?session=s0").json();
+    assert_eq!((&page["last"], &page["evicted"]), (&json!({"epoch": 0, "seq": 19}), &json!(false)));
+    let recent = CursorStream::resume(&relay, "{}", page["recent_cursor"].as_str().unwrap()).replay();
+    assert_eq!((recent.gaps.len(), recent.events.len()), (0, (12..=20).sum()));
+    relay.get("/history?until=yesterday").expect_refusal(400, "bad-request");
+}
+
+#[test]
+fn the_size_limit_removes_the_oldest_events_and_resumes_report_it() {
+    let directory = scratch("history");
+    let relay = start(&directory, 2, &[("AEP_HISTORY_BYTES", "1MiB"), TINY_MEMORY[0]]);
+    let cursor = cursor_now(&relay);
+    let events: Vec<String> = (0..300).map(|seq| large("s", seq)).collect();
+    for event in &events {
+        relay.publish(&[event]);
+        let bytes: u64 = files(&directory).iter().map(|file| fs::metadata(file).unwrap().len()).sum();
+        assert!(bytes <= 1 << 20, "{bytes} bytes");
+    }
+    let kept = replay(&relay, &[]);
+    assert!(kept.len() > 30 && events.ends_with(&kept), "{} events are kept", kept.len());
+    let resumed = CursorStream::resume(&relay, "{}", &cursor).replay();
+    assert!(resumed.gaps == ["evicted"] && resumed.events.contains(&events[299]), "{:?}", resumed.gaps);
+    let resumed = Sse::replay(&relay, &[("from", r#"[{"session":"s","epoch":0,"seq":3}]"#)]);
+    assert_eq!(resumed[0], Message::Comment(format!("replay-exhausted s 0:{}", resumed[1].json()["seq"])));
+    assert_eq!(pages(&relay, &[("session", "s")]).last().unwrap()["evicted"], true);
+}
+
+#[test]
+fn the_age_limit_removes_events_without_further_publishing() {
+    let relay = start(&scratch("history"), 2, &[("AEP_HISTORY_AGE", "1")]);
+    relay.publish(&six_sessions(0..2));
+    assert_eq!(relay.metric("history_events", ""), 12);
+    wait_until("the events are removed", || relay.get("/history").json()["sessions"] == json!([]));
+}
+
+/// A limit on the size of files makes writes fail as on a full disk, and needs no privileges.
+#[test]
+fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
+    let Some(prlimit) = program::find_or_skip("prlimit") else { return };
+    let directory = scratch("history");
+    let mut relay = start_with(&directory, 2, &[], |options| _ = options.before("trap '' XFSZ"));
+    let limit = |size: &str| {
+        program::expect_success(
+            Command::new(&prlimit).arg(format!("--pid={}", relay.pid())).arg(format!("--fsize={size}:")),
+        )
+    };
+    let mut stream = CursorStream::now(&relay, "{}");
+    limit("600000");
+    let mut accepted = Vec::new();
+    let refused = loop {
+        let event = large("s", accepted.len() as u64);
+        let response = relay.post(&event);
+        if response.status != 202 {
+            response.expect_refusal(503, "busy");
+            assert_eq!(response.field("retry-after"), Some("1"));
+            break event;
+        }
+        accepted.push(event);
+        assert!(accepted.len() < 500, "the limit has no effect");
+    };
+    limit("1");
+    relay.post_lines(six_sessions(0..3).join("\n")).expect_refusal(503, "busy");
+    let mut socket = Ws::hello(&relay, "emitter", "coder");
+    socket.text(large("w", 0));
+    socket.text(r#"{"type":"ping"}"#);
+    assert_eq!(socket.json()["type"], "closing", "an event that is not stored must get no pong");
+    assert!(!accepted.is_empty() && replay(&relay, &[]) == accepted);
+    assert_eq!(relay.metric("history_events_refused", ""), 20);
+    limit("unlimited");
+    wait_until("the relay accepts events again", || relay.post(&refused).status == 202);
+    accepted.push(refused);
+    assert!(stream.events(accepted.len()) == sorted(accepted.clone()), "consumers must get only stored events");
+    relay.kill();
+    assert!(replay(&start(&directory, 2, &[]), &[]) == accepted);
+}
+
+#[test]
+fn a_backup_has_the_history_and_newer_cursors_get_a_gap_after_a_restore() {
+    let (directory, copy) = (scratch("history"), scratch("backup"));
+    let relay = start(&directory, 2, &[]);
+    let (early, saved) = (cursor_now(&relay), six_sessions(0..3));
+    relay.publish(&saved);
+    program::expect_success(&mut command(&["backup", copy.to_str().unwrap()], &directory));
+    relay.publish(&six_sessions(3..4));
+    let late = cursor_now(&relay);
+    let (restored, later) = (start(&copy, 3, &[]), six_sessions(4..8));
+    restored.publish(&later);
+    assert_eq!(CursorStream::resume(&restored, "{}", &late).replay(), replayed(&["evicted"], &later));
+    assert_eq!(CursorStream::resume(&restored, "{}", &early).replay(), replayed(&[], &[saved, later].concat()));
+}
+
+#[test]
+fn a_snapshot_is_imported_once_and_its_cursors_continue() {
+    let (directory, snapshots) = (scratch("history"), scratch_directory("snapshot"));
+    let path = snapshots.join("relay.snapshot");
+    let snapshot = ("AEP_SNAPSHOT", path.to_str().unwrap());
+    let mut relay = start(&directory, 3, &[snapshot, ("AEP_HISTORY", "off")]);
+    let (seen, mut missed) = (six_sessions(0..4), six_sessions(4..8));
+    relay.publish(&seen);
+    let cursor = cursor_now(&relay);
+    relay.publish(&missed);
+    assert!(relay.term().success());
+    for cores in [2, 4] {
+        let mut relay = start(&directory, cores, &[snapshot, TINY_MEMORY[0], TINY_MEMORY[1]]);
+        missed.push(event("new", cores as u64).build());
+        relay.publish(&missed[missed.len() - 1..]);
+        assert_eq!(sorted(replay(&relay, &[])), sorted([seen.clone(), missed.clone()].concat()));
+        let mut stream = CursorStream::resume(&relay, "{}", &cursor);
+        assert_eq!(stream.replay(), replayed(&[], &missed));
+        assert!(relay.term().success());
+        assert!(!erasure::is_in_files(&snapshots, "run.started"), "a snapshot still has events");
+        assert!(std::iter::from_fn(|| stream.message()).all(|message| !matches!(message, Received::Event(_))));
+    }
+}

@@ -1,0 +1,122 @@
+//! `DELETE /history` and `aep-relay erase`, and the grants that apply to stored events.
+
+use super::*;
+
+const SECRET: &str = "hunter2-leaked";
+const SESSION: &str = "team-a/leaky session";
+
+pub(super) fn is_in_files(directory: &Path, text: &str) -> bool {
+    files(directory).iter().any(|file| String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).contains(text))
+}
+
+fn leaked(seq: u64) -> String {
+    event(SESSION, seq).capture("full").data(&format!(r#"{{"text":"{SECRET}"}}"#)).build()
+}
+
+fn erase(relay: &Relay, session: &str) -> Response {
+    relay.request("DELETE", &query("/history", &[("session", session)]), &[], b"")
+}
+
+#[test]
+fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 3, &[]);
+    let (cursor, mut others) = (cursor_now(&relay), six_sessions(0..5));
+    relay.publish(&[(0..20).map(leaked).collect(), others.clone()].concat());
+    assert!(is_in_files(&directory, SECRET));
+    assert_eq!(erase(&relay, SESSION).json(), json!({"session": SESSION, "erased": true}));
+    assert!(!is_in_files(&directory, SECRET) && !is_in_files(&directory, "leaky"));
+    assert_eq!((relay.count("sessions"), relay.metric("sessions_erased", "")), (6, 1));
+    assert_eq!(erase(&relay, SESSION).json()["erased"], false);
+    others.push(event(SESSION, 0).build());
+    relay.publish(&others[30..]);
+    for _restart in 0..2 {
+        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&["evicted"], &others));
+        assert_eq!(column(&relay.get("/history").json(), "sessions", "events"), [1, 5, 5, 5, 5, 5, 5]);
+        relay.kill();
+        relay = start(&directory, 2, &[]);
+    }
+}
+
+#[test]
+fn without_history_a_session_is_erased_from_memory_and_from_the_snapshot_files() {
+    let snapshots = scratch_directory("snapshot");
+    let path = snapshots.join("relay.snapshot");
+    let start = || start(&snapshots, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap()), ("AEP_HISTORY", "off")]);
+    let mut relay = start();
+    let (cursor, other) = (cursor_now(&relay), [event("other", 0).build()]);
+    relay.publish(&[leaked(0), other[0].clone()]);
+    assert!(relay.term().success());
+    let mut relay = start();
+    assert!(is_in_files(&snapshots, SECRET));
+    assert_eq!(erase(&relay, SESSION).json()["erased"], true);
+    wait_until("the loaded snapshot is deleted", || !is_in_files(&snapshots, SECRET));
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&["evicted"], &other));
+    assert!(relay.term().success() && !is_in_files(&snapshots, "leaky"));
+}
+
+#[test]
+fn erasing_needs_a_token_and_a_whole_session() {
+    erase(&Relay::plain(), "s").expect_refusal(403, "unauthorized");
+    let relay = start(&scratch("history"), 2, &[]);
+    relay.publish(&[leaked(0)]);
+    let target = query("/history", &[("session", SESSION)]);
+    assert_eq!(Http::exchange(&relay, request("DELETE", &target, &[], b"")).1.status, 401);
+    for target in ["/history", "/history?session=", &format!("{target}&until=2026-01-01T00:00:00Z")] {
+        relay.request("DELETE", target, &[], b"").expect_refusal(400, "bad-request");
+    }
+    assert_eq!(replay(&relay, &[]).len(), 1);
+}
+
+#[test]
+fn grants_limit_what_is_read_from_disk_and_what_is_erased() {
+    let (directory, settings) = (scratch("history"), scratch_directory("settings"));
+    let grants = [
+        (
+            "reader",
+            "read = [{ filter = { session = \"team-a/*\" }, capture = \"none\" }]\npublish = true\ncommand = true",
+        ),
+        ("eraser", "erase = [{ session = \"team-a/*\" }]"),
+    ];
+    let token = |name: &str| format!("{name}-0123456789abcdef0123456789");
+    let mut config = String::new();
+    for (name, grants) in grants {
+        fs::write(settings.join(name), token(name)).unwrap();
+        config += &format!("[[auth.token]]\nname = \"{name}\"\nfile = {:?}\n{grants}\n", settings.join(name));
+    }
+    let path = settings.join("relay.toml");
+    fs::write(&path, config).unwrap();
+    let start = || start(&directory, 2, &[("AEP_CONFIG", path.to_str().unwrap())]);
+    start().publish(&[leaked(0), leaked(1), event("team-b/other", 0).build()]);
+    let relay = start();
+    let send = |name: &str, method: &str, target: &str| {
+        let authorization = format!("Bearer {}", token(name));
+        Http::exchange(&relay, request(method, target, &[("Authorization", &authorization)], b"")).1
+    };
+    let (own, other) = (query("/history", &[("session", SESSION)]), "/history?session=team-b/other");
+    for target in ["/history", &own, "/stream?live=0", "/stream?live=0&cursor=start"] {
+        let text = send("reader", "GET", target).text();
+        assert!(text.contains("run.started") && !text.contains(SECRET) && !text.contains("team-b"), "{text}");
+    }
+    assert_eq!(send("reader", "GET", other).json()["events"], json!([]));
+    send("reader", "DELETE", &own).expect_refusal(403, "unauthorized");
+    send("eraser", "DELETE", other).expect_refusal(403, "unauthorized");
+    assert_eq!(send("eraser", "DELETE", &own).json()["erased"], true);
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn the_erase_command_reports_whether_the_session_existed() {
+    let directory = scratch("history");
+    let relay = start(&directory, 2, &[]);
+    relay.publish(&[leaked(0)]);
+    let run = || {
+        let mut erase = command(&["erase", SESSION, "--port", &relay.address().port().to_string()], &directory);
+        erase.env("AEP_TOKEN", TOKEN).output().unwrap()
+    };
+    if !relay.uses_tls() {
+        assert_eq!(String::from_utf8(run().stdout).unwrap(), format!("erased {SESSION}\n"));
+        assert_eq!(run().status.code(), Some(1));
+        assert!(!is_in_files(&directory, SECRET));
+    }
+}
