@@ -5,6 +5,7 @@
 
 mod check;
 mod client;
+mod confirmation;
 mod cursors;
 mod disk;
 mod isolation;
