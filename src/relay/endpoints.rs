@@ -128,7 +128,7 @@ pub(super) fn subscription(
     if let Some(principal) = principal {
         ActivityGrants::of(principal).read.restrict(&mut spec.filter, &mut spec.ceiling);
     }
-    if consumers.refuses(conn, &spec, consumers.weigh(conn, &spec), now) {
+    if consumers.refuses(&spec, consumers.weigh(conn, &spec), now) {
         if spec.uses_cursors() {
             return Err(stream::retry_later(false));
         }

@@ -135,7 +135,7 @@ impl Requester<'_> {
             let detail = format!("this connection's subscriptions would exceed {bytes_max} bytes; use smaller filters");
             return Err(Refusal::new(Code::LimitExceeded, detail));
         }
-        if self.consumers.refuses(self.conn, spec, weight, self.now) {
+        if self.consumers.refuses(spec, weight, self.now) {
             return Err(Refusal::new(Code::LimitExceeded, REMEMBERS_TOO_MUCH));
         }
         Ok(())

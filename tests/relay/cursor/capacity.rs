@@ -49,15 +49,14 @@ fn the_cursor_of_a_filtered_stream_also_covers_the_sessions_of_other_owners() {
 
 const SMALL_BUDGET: [(&str, &str); 2] = [("AEP_MAX_BODY", "128KiB"), ("AEP_SUBSCRIPTION_BYTES", "256KiB")];
 
-/// Fills the budget with streams of one session each, of which `sharing` in a row watch the same session. Then resumes
-/// them all on 64 cores.
-fn fill_the_budget_and_restart(sharing: usize) {
+#[test]
+fn streams_that_filled_the_budget_all_come_back_after_a_restart_with_more_cores() {
     let snapshot = SnapshotFile::new("full-budget");
     let mut relay = snapshot.relay(&SMALL_BUDGET);
     let mut streams = Vec::new();
     loop {
         let mut http = Http::connect(&relay);
-        let filter = sessions_filter(streams.len() / sharing, 1);
+        let filter = sessions_filter(streams.len(), 1);
         http.send(request("GET", &query("/stream", &[("cursor", "now"), ("filter", &filter)]), &[], b""));
         if http.response_head().field("content-length").is_some() {
             break;
@@ -69,32 +68,21 @@ fn fill_the_budget_and_restart(sharing: usize) {
     }
     let cursors: Vec<String> = streams.into_iter().map(|stream| stream.cursor).collect();
     assert!(cursors.len() > 100, "{}", cursors.len());
-    let sessions = 0..cursors.len().div_ceil(sharing);
-    let missed: Vec<String> = sessions.map(|number| event(&format!("s{number:04}"), 0).build()).collect();
+    let missed: Vec<String> = (0..cursors.len()).map(|number| event(&format!("s{number:04}"), 0).build()).collect();
     relay.publish(&missed);
     assert!(relay.term().success());
 
     let relay = snapshot.relay(&[SMALL_BUDGET[0], SMALL_BUDGET[1], ("AEP_CORES", "64")]);
     let resume = |(number, cursor): (usize, &String)| {
-        let (mut http, filter) = (Http::connect(&relay), sessions_filter(number / sharing, 1));
+        let (mut http, filter) = (Http::connect(&relay), sessions_filter(number, 1));
         http.send(request("GET", &query("/stream", &[("cursor", cursor), ("filter", &filter)]), &[], b""));
         http
     };
     let requests: Vec<Http> = cursors.iter().enumerate().map(resume).collect();
     let mut streams: Vec<CursorStream> = requests.into_iter().map(CursorStream::accept).collect();
-    for (number, stream) in streams.iter_mut().enumerate() {
-        assert_eq!(stream.replay(), replayed(&[], std::slice::from_ref(&missed[number / sharing])));
+    for (stream, event) in streams.iter_mut().zip(missed) {
+        assert_eq!(stream.replay(), replayed(&[], &[event]));
     }
-}
-
-#[test]
-fn streams_that_filled_the_budget_all_come_back_after_a_restart_with_more_cores() {
-    fill_the_budget_and_restart(1);
-}
-
-#[test]
-fn streams_that_shared_filters_all_come_back_on_cores_where_they_share_none() {
-    fill_the_budget_and_restart(10);
 }
 
 #[test]
@@ -145,4 +133,18 @@ fn repeating_a_large_filter_does_not_let_resumes_exceed_the_budget() {
     });
     let bytes = counted(&relay);
     assert!(is_refused && (1 << 19..3 << 19).contains(&bytes), "{bytes} bytes, refused: {is_refused}");
+}
+
+#[test]
+fn a_subscription_to_one_session_is_confirmed_after_earlier_events_of_all_sessions() {
+    let relay = relay(&[("AEP_CORES", "8")]);
+    let mut ws = Ws::hello(&relay, "consumer", "watcher");
+    ws.subscribe("all", "");
+    for round in 0..40 {
+        let sent: Vec<String> = (0..16).map(|number| event(&format!("other-{number}"), round).build()).collect();
+        sent.iter().for_each(|event| ws.text(event));
+        ws.text(format!(r#"{{"type":"subscribe","id":"{round}","filter":{}}}"#, sessions_filter(0, 1)));
+        let earlier = std::iter::repeat_with(|| ws.json()).take_while(|frame| frame["type"] != "subscribed");
+        assert_eq!(earlier.count(), sent.len(), "round {round}");
+    }
 }

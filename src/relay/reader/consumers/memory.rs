@@ -4,14 +4,10 @@
 //! ordinary resume therefore does not count when a subscription is admitted. It is *exempt*, and limited per connection
 //! instead. A WebSocket with more replays than that limit allows is not read until they have ended. Only a resume with
 //! many positions must fit in the budget.
-//!
-//! Consumers also come back on other cores, where they may share fewer classes than before. A resume is therefore
-//! admitted even to a full budget, as long as all subscriptions of its connection fit in the per-connection limit.
 
 use crate::base::time::Now;
 use crate::engine::service::{ConnId, Outbox};
 use crate::relay::mail::SubRef;
-use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::{Consumers, SubscriptionSpec};
 use crate::relay::reader::subscription::SubscriptionWeight;
 
@@ -20,10 +16,10 @@ const EXEMPT_BYTES: usize = 12 << 10;
 /// Each subscription of a connection adds its weight, divided by this, to the connection's exempt bytes.
 const EXEMPT_SHARE: usize = 4;
 /// One subscription adds at most this many exempt bytes. Its weight includes its class, which is charged only once if
-/// it is shared, so repeating a large filter would otherwise add without limit.
+/// it is shared, so repeating a large filter would otherwise add far more than it is charged.
 const EXEMPT_SHARE_BYTES_MAX: usize = 1 << 10;
-/// The exempt resume of a connection with more than `EXEMPT_BYTES` of subscriptions may exceed the budget by the budget
-/// divided by this.
+/// An exempt resume may exceed the budget by the budget divided by this. Consumers come back on other cores, where they
+/// may share fewer classes than before.
 const RESUME_HEADROOM_SHARE: usize = 16;
 
 /// The sums over a connection's subscriptions, in bytes.
@@ -61,17 +57,14 @@ impl Consumers {
     }
 
     /// Returns whether `AEP_SUBSCRIPTION_BYTES` has no capacity for a subscription, and logs a warning if so.
-    pub(crate) fn refuses(&self, conn: ConnId, spec: &SubscriptionSpec, weight: SubscriptionWeight, now: Now) -> bool {
+    pub(crate) fn refuses(&self, spec: &SubscriptionSpec, weight: SubscriptionWeight, now: Now) -> bool {
         let SubscriptionWeight { whole, resume, .. } = weight;
         if !resume.is_exempt {
             return self.shared.refuses_to_remember(whole + resume.temporary_bytes(), now);
         }
-        if !spec.from.is_resume() {
-            return self.shared.refuses_to_remember(whole - resume.kept, now);
-        }
-        let connection_bytes = self.subscriptions.consumer(conn).map_or(0, Consumer::weight) + whole;
-        let headroom = self.shared.limits.remembered_bytes_max / RESUME_HEADROOM_SHARE;
-        connection_bytes > EXEMPT_BYTES && self.shared.refuses_beyond(headroom, whole - resume.kept, now)
+        let headroom =
+            if spec.from.is_resume() { self.shared.limits.remembered_bytes_max / RESUME_HEADROOM_SHARE } else { 0 };
+        self.shared.refuses_beyond(headroom, whole - resume.kept, now)
     }
 
     /// Changes the charge for a subscription's resume from `before` to `after` bytes.
