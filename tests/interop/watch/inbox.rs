@@ -27,7 +27,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     page.wait("the token is asked for", "document.activeElement.id === 'token'");
     page.evaluate("document.querySelector('#remember').click()");
     page.enter("sesame");
-    page.wait_for("#install", "aep-relay hook install codex --capture redacted --url");
+    page.wait_for("#install", "aep-relay hook install codex --capture redacted");
 
     let mut agent = Ws::hello_with(&relay, "emitter", "codex", ANSWERS_ONLY);
     let at = |session: &str, seq, kind: &str| event(session, seq).kind(kind).agent("codex").text("run", "r");

@@ -15,8 +15,12 @@ use crate::support::*;
 
 /// Each recording's agent and name, and the state after each of its lines: **i**dle, **w**orking, waiting in the
 /// **t**erminal or **e**nded. A dash stands for a session without events. Spaces separate the turns.
-const RECORDINGS: &[(&str, &str, &str)] =
-    &[("codex", "codex", "i wwtwi e -i i"), ("codex", "codex-subagent", "i wi wi wii wwi wwwi wwwi wwti wwwwwwwtwi")];
+const RECORDINGS: &[(&str, &str, &str)] = &[
+    ("codex", "codex", "i wwtwi e -i i"),
+    ("codex", "codex-subagent", "i wi wi wii wwi wwwi wwwi wwti wwwwwwwtwi"),
+    ("gemini-cli", "gemini-cli", "i wwwwwi e i wwwtwwi wwwwi eee"),
+    ("qwen-code", "qwen-code", "i wtwwwii wtwii wttwwwii wwi e"),
+];
 
 /// Runs the hook for one payload, and returns all events of its session.
 fn run_hook(home: &Home, relay: &Relay, agent: &str, payload: &str) -> Vec<Value> {
@@ -27,7 +31,7 @@ fn run_hook(home: &Home, relay: &Relay, agent: &str, payload: &str) -> Vec<Value
     assert!(hook.wait().unwrap().success());
     let session = serde_json::from_str::<Value>(payload).unwrap()["session_id"].take();
     let path = format!("/history?limit=1000&session={}", session.as_str().unwrap());
-    serde_json::from_value(relay.request("GET", &path, &[], b"").json()["events"].take()).unwrap()
+    serde_json::from_value(relay.get(&path).json()["events"].take()).unwrap()
 }
 
 #[test]

@@ -151,7 +151,7 @@ async function enter(candidate) {
     return;
   }
   const url = base === "http://127.0.0.1:8787/" ? "" : ` --url ${quoted(base.replace(/\/$/, ""))}`;
-  $("install").textContent = `aep-relay hook install codex --capture redacted${url}`;
+  $("install").textContent = `aep-relay hook install codex --capture redacted --wait-unattended 1s${url}`;
   $("tokenless").hidden = state.hasCommands;
   $("tokened").hidden = !state.hasCommands;
   $("hello").textContent = `curl ${quoted(`${base}events`)}${bearer()} \\

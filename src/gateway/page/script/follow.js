@@ -239,6 +239,7 @@ class Follower {
     question.checkedAt = Infinity;
     const page = await this.client.history(session, { filter: { type: "tool.*" }, capture: "none", limit: 100 }).catch(() => undefined);
     for (const event of page ? eventsOf(page) : []) this.sessions.byName.get(session)?.questions.moveOn(event);
+    question.wasOver = checkedAt === undefined && !!question.closed;
     if (page) question.checkedAt = performance.now();
     else setTimeout(() => (question.checkedAt = undefined), RECHECK_MS);
     redraw();

@@ -78,7 +78,7 @@ class Inbox {
     const all = isCurrent
       ? sessions.waiting().flatMap(({ questions }) => questions.open)
       : [...this.open.keys()].filter(({ closed }) => !closed);
-    for (const question of this.open.keys()) if (question.closed) this.report(question);
+    for (const question of this.open.keys()) if (question.closed && !question.wasOver) this.report(question);
     if (isCurrent) {
       // An expired question explains why the selected session's agent has stopped waiting.
       const latest = [...(state.view && sessions.byName.get(state.view.name)?.questions.byId.values()) ?? []].at(-1);
@@ -87,12 +87,14 @@ class Inbox {
       if (linked?.closed) this.report(linked);
     }
     this.closed = this.closed.filter(({ question }) => !question.isContinued);
+    const isAbandoned = (/** @type {Question} */ { deadline, session }) => !deadline && !this.roster.bySession.has(session);
     const rank = (/** @type {Question} */ question) => [
       Number(!this.isLinked(question)),
-      Number(question.isInTerminal),
+      question.isInTerminal ? 1 : isAbandoned(question) ? 2 : 0,
       Number(question.session !== state.view?.name),
       question.deadline || Number.MAX_SAFE_INTEGER,
-      question.ms,
+      // An agent that has long waited in its terminal may have been killed there.
+      question.isInTerminal ? -question.ms : question.ms,
     ];
     const shown = all.sort(byRank(rank)).slice(0, OPEN_CARDS);
     this.open = new Map(shown.map((question) => [question, this.open.get(question) ?? this.newCard(question)]));

@@ -42,6 +42,7 @@ const CLOSED_BY = new Map([
  * @property {boolean} [isContinued] Whether another question continues this one.
  * @property {boolean} [isInferred] Whether it has no request of its own, so that no event will close it.
  * @property {number} [checkedAt] When the page last searched the history for the end of an inferred question.
+ * @property {boolean} [wasOver] Whether the first such search showed that it had ended before the page learned of it.
  * @property {boolean} [isHeld] Whether the page has told the agent that someone is there to answer.
  * @property {boolean} [isDenied]
  * @property {string} [closed] Why the question no longer waits.

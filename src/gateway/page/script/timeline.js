@@ -134,10 +134,11 @@ const saysWithout = (event, ...names) =>
   says({ ...event, data: { ...event.data, ...Object.fromEntries(names.map((name) => [name])) } });
 
 /** @param {Span} span */
-function labelOf({ kind, key, first, last, state }) {
+function labelOf({ kind, key, first, last, state, deniedAt }) {
   if (kind === "run") return asText(first.data.prompt)?.slice(0, 300) || shortId(first.run ?? "");
   const label = saysWithout(first, "duration_ms") || key || "";
-  return (state === "failed" || last?.type === "tool.denied") && last && last !== first ? `${label}: ${saysWithout(last, "tool", "duration_ms")}` : label;
+  const hasReason = state === "failed" || (last?.type === "tool.denied" && deniedAt === undefined);
+  return hasReason && last && last !== first ? `${label}: ${saysWithout(last, "tool", "duration_ms")}` : label;
 }
 
 class Timeline {
