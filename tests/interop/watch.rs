@@ -7,6 +7,7 @@ mod fields;
 mod fleet;
 mod inbox;
 mod odd_events;
+mod past;
 #[cfg(feature = "client")]
 mod proxied;
 mod questions;
