@@ -137,7 +137,8 @@ fn a_damaged_backlog_is_reported_and_its_intact_events_are_sent() {
         assert_eq!(errors.contains(path.to_str().unwrap()), !reported.is_empty(), "{errors}");
         let events = setup.events();
         assert_eq!((sequence_numbers(&events).as_slice(), setup.backlog()), (expected, None));
-        assert_eq!(events[events.len() - 2]["data"]["error"]["type"].as_str().unwrap_or_default(), reported);
+        let reports = events.iter().filter_map(|event| event["data"]["error"]["type"].as_str());
+        assert_eq!(reports.collect::<String>(), reported);
         let set_aside = fs::read_to_string(path.with_extension("unreadable")).ok();
         assert_eq!(set_aside, (reported == "backlog_unreadable").then_some(damaged));
     }
@@ -166,4 +167,20 @@ fn events_and_questions_that_cannot_be_stored_are_still_published() {
     let (waiting, question) = setup.ask(&permission("ls"), &[]);
     setup.answer(&question, &json!({"option": "allow"}));
     assert!(waiting.finish()[0].contains(r#""behavior":"allow""#));
+}
+
+#[test]
+fn a_question_whose_hook_gives_up_behind_the_backlog_arrives_expired() {
+    let mut setup = setup_with_backlog(1);
+    setup.restart(|_| {});
+    // The test stands in for a process that is slow to send the backlog.
+    let sender = fs::File::open(setup.backlog().unwrap().with_extension("sender")).unwrap();
+    sender.lock().unwrap();
+    let mut live = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.*"}"#)]);
+    assert_eq!(setup.start(&permission("ls"), &["--timeout=1s"]).finish()[0], "");
+    drop(sender);
+    setup.run(&call(1), &[]);
+    let (question, end) = (live.message().json(), live.message().json());
+    assert!(question["data"]["expires_at"].as_str().unwrap() <= question["time"].as_str().unwrap(), "{question}");
+    assert_eq!(end["data"]["respond_via"], json!(["oob"]));
 }

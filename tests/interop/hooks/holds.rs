@@ -55,3 +55,13 @@ fn a_held_question_outlasts_an_unheld_one_and_a_grant_for_holds_cannot_answer() 
     assert_eq!(held.output()["decision"]["behavior"], "deny");
     crate::schemas::assert_valid(&[hold(&question).build()]);
 }
+
+#[test]
+fn an_unattended_question_does_not_wait_for_a_relay_that_has_frozen() {
+    let setup = Setup::new("codex");
+    let (waiting, _) = setup.ask(&permission("ls"), &["--wait=1h", "--wait-unattended=3s", "--timeout=2s"]);
+    wait_until("the relay has confirmed the question", || setup.backlog().is_none());
+    setup.relay.signal("STOP");
+    waiting.expect_no_decision("gave up after 2");
+    setup.relay.signal("CONT");
+}

@@ -81,7 +81,7 @@ impl EventBacklog {
         // A line that was cut off must not damage the next one.
         text.extend((last != [b'\n']).then_some('\n'));
         for event in events {
-            text += &format!("{:08x} {event}\n", crc32fast::hash(event.as_bytes()));
+            text += &line_of(event);
         }
         let undo = || if length == 0 { fs::remove_file(&self.path) } else { file.set_len(length) };
         file.write_all_at(text.as_bytes(), length).inspect_err(|_| drop(undo()))
@@ -103,19 +103,36 @@ impl EventBacklog {
         let bytes = self.bytes()?;
         let Ok(mut lines) = BacklogLine::parse_all(&bytes) else { return Ok(()) };
         lines.retain(|line| !line.event.is_some_and(is_listed));
-        self.replace(&lines)
+        self.replace(&lines, &[])
+    }
+
+    /// Returns whether the file is full or lacks this version's header. It reads only the header, so that a large
+    /// backlog does not delay the hooks that wait to store their events.
+    pub(super) fn must_be_repaired_first(&self) -> bool {
+        let Ok((_lock, file)) = self.lock().and_then(|lock| Ok((lock, File::open(&self.path)?))) else { return false };
+        let mut start = vec![0; header().len()];
+        let has_header = file.read_exact_at(&mut start, 0).is_ok() && start == header().as_bytes();
+        !has_header
+            || file.metadata().is_ok_and(|file| file.len() >= BYTES_MAX as u64 || file.len() == start.len() as u64)
+    }
+
+    pub(super) fn has_damaged_lines(&self) -> bool {
+        let bytes = self.lock().and_then(|_lock| self.bytes()).unwrap_or_default();
+        BacklogLine::parse_all(&bytes).is_ok_and(|lines| lines.iter().any(|line| line.event.is_none()))
     }
 
     /// Drops damaged lines, and the oldest events of a full file. Moves a file aside that this version cannot read.
-    pub(super) fn repair(&self) -> io::Result<Vec<BacklogLoss>> {
+    /// `report` returns the event for each loss, which enters the file in the same step as the loss.
+    pub(super) fn repair(&self, mut report: impl FnMut(&BacklogLoss) -> io::Result<String>) -> io::Result<()> {
         let _lock = self.lock()?;
         let bytes = self.bytes()?;
         let mut lines = match BacklogLine::parse_all(&bytes) {
             Ok(lines) => lines,
             Err(reason) => {
-                fs::rename(&self.path, self.path.with_extension("unreadable"))?;
                 let message = format!("the backlog {reason}, so it was not sent but renamed to end in .unreadable");
-                return Ok(vec![BacklogLoss { kind: "backlog_unreadable", count: None, message }]);
+                let event = report(&BacklogLoss { kind: "backlog_unreadable", count: None, message })?;
+                fs::rename(&self.path, self.path.with_extension("unreadable"))?;
+                return self.replace(&[], &[event]);
             }
         };
         let mut losses = Vec::new();
@@ -141,15 +158,14 @@ impl EventBacklog {
             let message = format!("the backlog reached {} MiB; oldest events dropped: {dropped}", BYTES_MAX >> 20);
             losses.push(BacklogLoss { kind: "backlog_full", count: Some(dropped), message });
         }
-        if !losses.is_empty() {
-            self.replace(&lines)?;
-        }
-        Ok(losses)
+        let events = losses.iter().map(report).collect::<io::Result<Vec<String>>>()?;
+        if events.is_empty() { Ok(()) } else { self.replace(&lines, &events) }
     }
 
-    /// Replaces the file atomically, or removes it if there are no lines. The caller holds the lock.
-    fn replace(&self, lines: &[BacklogLine<'_>]) -> io::Result<()> {
-        if lines.is_empty() {
+    /// Replaces the file atomically with `lines` and new `events`, or removes it if there are none. The caller holds
+    /// the lock.
+    fn replace(&self, lines: &[BacklogLine<'_>], events: &[String]) -> io::Result<()> {
+        if lines.is_empty() && events.is_empty() {
             return fs::remove_file(&self.path)
                 .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) });
         }
@@ -158,11 +174,16 @@ impl EventBacklog {
             bytes.extend_from_slice(line.bytes);
             bytes.push(b'\n');
         }
+        bytes.extend(events.iter().flat_map(|event| line_of(event).into_bytes()));
         let next = self.path.with_extension("next");
         let mut file = files::open(&next)?;
         let written = file.set_len(0).and_then(|()| file.write_all(&bytes));
         written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))
     }
+}
+
+fn line_of(event: &str) -> String {
+    format!("{:08x} {event}\n", crc32fast::hash(event.as_bytes()))
 }
 
 fn header() -> String {

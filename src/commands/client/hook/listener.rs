@@ -68,7 +68,8 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         let mut session = files.lock(false)?;
         // A hook whose question has not been published does not wait for the relay to return.
         let failed = session.questions().iter().filter(|open| {
-            open.stage == QuestionStage::Queued || (open.awaits_answer() && (is_over || !files.is_waiting(&open.id)))
+            open.stage == QuestionStage::Queued
+                || (open.awaits_answer() && (is_over || listener.end_of(open).is_some()))
         });
         for id in failed.map(|open| open.id.clone()).collect::<Vec<_>>() {
             session.close_question(&id, &QuestionEnd::Unreachable(&error.to_string()));
@@ -105,6 +106,8 @@ struct ServedQuestion {
     payload: String,
     /// When the question ends unless a client holds it.
     hold_deadline: Option<Instant>,
+    /// Whether its hook had given up when the relay confirmed it.
+    is_late: bool,
 }
 
 struct AnswerListener<'a> {
@@ -158,6 +161,10 @@ impl AnswerListener<'_> {
     ) -> HookResult<()> {
         let (files, timeout) = (self.files, self.command.timeout);
         let sender = files.backlog().sender_within(timeout)?;
+        // A large backlog takes longer than a hook may, so a new question is published only if it is open afterwards.
+        if files.lock(false)?.questions().iter().any(|open| open.stage == QuestionStage::Queued) {
+            sender.send(&self.link, &files.backlog().events().unwrap_or_default(), timeout)?;
+        }
         let mut session = files.lock(false)?;
         // Questions must work without a usable backlog. The hooks report what is wrong with it.
         let earlier = files.backlog().events().unwrap_or_default();
@@ -178,8 +185,9 @@ impl AnswerListener<'_> {
             return Err(error);
         }
         self.lost = None;
-        for (_, question) in self.questions.iter_mut().filter(|(id, _)| published.contains(id)) {
+        for (id, question) in self.questions.iter_mut().filter(|(id, _)| published.contains(id)) {
             question.hold_deadline = self.command.unattended_wait.map(|wait| Instant::now() + wait);
+            question.is_late = !files.is_waiting(id);
         }
         let _sent_again_later = files.backlog().remove(&new);
         Ok(())
@@ -196,15 +204,17 @@ impl AnswerListener<'_> {
     /// Returns why a question that awaits an answer must be closed, if it must.
     fn end_of(&self, open: &OpenQuestion) -> Option<QuestionEnd<'static>> {
         const STOPPED: &str = "the process that receives answers has stopped";
+        const TOO_SLOW: &str = "the relay was too slow";
         if open.stage == QuestionStage::Queued {
-            return (!self.files.is_waiting(&open.id)).then_some(QuestionEnd::Unreachable("the relay was too slow"));
+            return (!self.files.is_waiting(&open.id)).then_some(QuestionEnd::Unreachable(TOO_SLOW));
         }
         match self.questions.get(&open.id) {
+            Some(served) if served.is_late => Some(QuestionEnd::Unreachable(TOO_SLOW)),
             _ if now_ms() >= open.expires_ms => Some(QuestionEnd::TimedOut),
             Some(served) if self.files.is_waiting(&open.id) => {
                 // One of the waiting commands may be the hold.
-                let is_late = served.hold_deadline.is_some_and(|deadline| Instant::now() >= deadline);
-                (is_late && self.commands.is_empty()).then_some(QuestionEnd::Unattended)
+                let is_due = served.hold_deadline.is_some_and(|deadline| Instant::now() >= deadline);
+                (is_due && self.commands.is_empty()).then_some(QuestionEnd::Unattended)
             }
             _ => Some(QuestionEnd::Dismissed(STOPPED)),
         }
@@ -223,7 +233,8 @@ impl AnswerListener<'_> {
             } else if is_queued && accepts_answers {
                 let needs_hold = self.command.unattended_wait.is_some();
                 if let Some((event, payload)) = session.publish_question(&id, QuestionStage::Published, needs_hold) {
-                    self.questions.insert(id.clone(), ServedQuestion { event, payload, hold_deadline: None });
+                    self.questions
+                        .insert(id.clone(), ServedQuestion { event, payload, hold_deadline: None, is_late: false });
                 }
                 published.push(id);
             } else if is_queued {

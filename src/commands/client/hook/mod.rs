@@ -97,7 +97,9 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     }
 
     let mut session = files.lock(input.starts_new_session())?;
-    session.repair_backlog(policy.events());
+    if files.backlog().must_be_repaired_first() {
+        session.repair_backlog(policy.events());
+    }
     session.close_settled_questions(&input);
     if let Some(event) = event {
         session.record(&input, event);
@@ -120,9 +122,12 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let saved = session.save()?;
     drop(session);
     watchdog.hand_over_backlog_on_timeout();
-    let Some((_mark, id)) = waiting else { return send(command, &link, &files, &saved).and(outcome) };
+    let send_events = || send(command, &link, &files, &saved, &policy);
+    let Some((_mark, id)) = waiting else { return send_events().and(outcome) };
 
+    let mut was_published = false;
     let answer = wait_for_answer(&files, &id, || {
+        was_published = true;
         let reason = "no answer arrived in time, so the agent asks in its terminal";
         watchdog.allow(command.wait + command.timeout, reason.to_owned());
     });
@@ -131,7 +136,10 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
         Ok(answer) => answer,
         Err(error) => {
             notice(&format!("hook: {error}"));
-            return send(command, &link, &files, &saved);
+            if was_published {
+                watchdog.allow(command.timeout, slow);
+            }
+            return send_events();
         }
     };
     let decision = answer::decision(&input, &answer)?;
@@ -140,7 +148,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     writeln!(io::stdout(), "{decision}")?;
     let watchdog = HookWatchdog::start(command.timeout, slow)?;
     watchdog.hand_over_backlog_on_timeout();
-    send(command, &link, &files, &saved)
+    send_events()
 }
 
 fn read_input() -> HookResult<String> {
@@ -153,12 +161,24 @@ fn read_input() -> HookResult<String> {
 }
 
 /// Publishes the backlog, and then the hook's own events if they could not be stored in it.
-fn send(command: &HookCommand, link: &RelayLink, files: &SessionFiles, saved: &SavedEvents) -> HookResult<()> {
+fn send(
+    command: &HookCommand,
+    link: &RelayLink,
+    files: &SessionFiles,
+    saved: &SavedEvents,
+    policy: &ContentPolicy,
+) -> HookResult<()> {
     let backlog = files.backlog();
     // The watchdog ends the hook before this timeout.
-    let sent = backlog.send(link, DEFAULT_TIMEOUT + command.timeout);
+    let timeout = DEFAULT_TIMEOUT + command.timeout;
+    let mut sent = backlog.send(link, timeout, saved.events.last().filter(|_| saved.is_stored));
     if !saved.is_stored {
         link.publish(saved.events.join("\n").as_bytes(), "application/x-ndjson")?;
+    }
+    // The file is now small or gone, so checking all of it is cheap.
+    if sent.is_ok() && backlog.has_damaged_lines() {
+        files.lock(false)?.repair_backlog(policy.events());
+        sent = backlog.send(link, timeout, None);
     }
     Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.name()))?)
 }

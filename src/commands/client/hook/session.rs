@@ -198,13 +198,7 @@ impl LockedSession<'_> {
     /// Writes the state if it has changed, and adds the new events to the backlog. Their positions are never reused,
     /// so consumers can see if events are missing.
     pub(super) fn save(&mut self) -> io::Result<SavedEvents> {
-        self.state.questions.retain(|open| open.stage != QuestionStage::Closed || self.files.is_waiting(&open.id));
-        let json = simd_json::to_vec(&self.state).map_err(io::Error::other)?;
-        if json != self.saved {
-            self.file.write_all_at(&json, 0)?;
-            self.file.set_len(json.len() as u64)?;
-            self.saved = json;
-        }
+        self.write_state()?;
         let (events, backlog) = (mem::take(&mut self.events), &self.files.backlog);
         let stored = if events.is_empty() { Ok(()) } else { backlog.append(&events) };
         if let Err(error) = &stored {
@@ -213,15 +207,22 @@ impl LockedSession<'_> {
         Ok(SavedEvents { events, is_stored: stored.is_ok() })
     }
 
+    fn write_state(&mut self) -> io::Result<()> {
+        self.state.questions.retain(|open| open.stage != QuestionStage::Closed || self.files.is_waiting(&open.id));
+        let json = simd_json::to_vec(&self.state).map_err(io::Error::other)?;
+        if json != self.saved {
+            self.file.write_all_at(&json, 0)?;
+            self.file.set_len(json.len() as u64)?;
+            self.saved = json;
+        }
+        Ok(())
+    }
+
     /// Makes the backlog readable and keeps it within its limit. Agents rarely show a hook's standard error, so a loss
-    /// is also reported by an event.
+    /// is also reported by an event. No other event may be waiting to be saved.
     pub(super) fn repair_backlog(&mut self, filter: ContentFilter<'_>) {
         let backlog = &self.files.backlog;
-        let losses = backlog.repair().unwrap_or_else(|error| {
-            notice(&format!("hook: cannot check {}: {error}", backlog.name()));
-            Vec::new()
-        });
-        for loss in losses {
+        let repaired = backlog.repair(|loss| {
             notice(&format!("hook: {}: {}", backlog.name(), loss.message));
             let (mut data, mut error) = (ObjectWriter::default(), ObjectWriter::default());
             error.string("type", loss.kind);
@@ -229,7 +230,12 @@ impl LockedSession<'_> {
             data.raw("error", &error.finish());
             data.string("code", "hook-events-lost");
             loss.count.iter().for_each(|count| data.number("count", *count as u64));
-            self.emit(&DraftEvent::new("error.raised", filter, json(data)));
+            let (_, event) = self.emit(&DraftEvent::new("error.raised", filter, json(data)));
+            self.events.clear();
+            self.write_state().map(|()| event)
+        });
+        if let Err(error) = repaired {
+            notice(&format!("hook: cannot repair {}: {error}", backlog.name()));
         }
     }
 

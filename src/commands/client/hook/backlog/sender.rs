@@ -2,13 +2,14 @@
 
 use std::borrow::Cow;
 use std::fs::File;
-use std::time::{Duration, Instant};
+use std::sync::mpsc;
+use std::time::Duration;
 use std::{io, thread};
 
 use super::EventBacklog;
 use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::hook::mapping::{json, text_of};
-use crate::commands::client::hook::{HookResult, POLL_INTERVAL, files};
+use crate::commands::client::hook::{HookResult, files};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::notice;
 use crate::wire::json::{ObjectWriter, value_at};
@@ -31,29 +32,31 @@ impl EventBacklog {
 
     /// Waits like [`Self::sender`], but fails after `timeout`.
     pub(in crate::commands::client::hook) fn sender_within(&self, timeout: Duration) -> io::Result<BacklogSender<'_>> {
-        let started = Instant::now();
-        loop {
-            if let Some(lock) = files::try_lock(&self.path.with_extension("sender"))? {
-                return Ok(BacklogSender { backlog: self, _lock: lock });
-            }
-            if started.elapsed() > timeout {
-                return Err(io::Error::other("earlier events are still being sent; see --timeout"));
-            }
-            thread::sleep(POLL_INTERVAL / 10);
-        }
+        // A thread waits in the lock's queue, where polling would lose to every hook that does.
+        let (path, (sender, locked)) = (self.path.with_extension("sender"), mpsc::channel());
+        thread::Builder::new().name("lock".to_owned()).spawn(move || drop(sender.send(files::lock(&path))))?;
+        let late = |_| io::Error::other("earlier events are still being sent; see --timeout");
+        Ok(BacklogSender { backlog: self, _lock: locked.recv_timeout(timeout).map_err(late)?? })
     }
 
-    /// Sends the events that are stored now. `timeout` limits each wait for a response.
-    pub(in crate::commands::client::hook) fn send(&self, link: &RelayLink, timeout: Duration) -> HookResult<()> {
+    /// Sends the events that are stored now, unless another process has meanwhile sent the caller's `own` last event.
+    /// `timeout` limits each wait for a response.
+    pub(in crate::commands::client::hook) fn send(
+        &self,
+        link: &RelayLink,
+        timeout: Duration,
+        own: Option<&String>,
+    ) -> HookResult<()> {
         let sender = self.sender()?;
-        sender.send(link, &self.events()?, timeout)
+        let events = self.events()?;
+        if own.is_some_and(|own| !events.contains(own)) { Ok(()) } else { sender.send(link, &events, timeout) }
     }
 
     /// Sends until the backlog is empty or a request fails, unless another process is already doing that.
     pub(in crate::commands::client::hook) fn drain(&self, link: &RelayLink, timeout: Duration) -> HookResult<()> {
         let Some(_only_one) = files::try_lock(&self.path.with_extension("drain"))? else { return Ok(()) };
         while !self.events()?.is_empty() {
-            self.send(link, timeout)?;
+            self.send(link, timeout, None)?;
         }
         Ok(())
     }
