@@ -29,13 +29,22 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     page.enter("sesame");
     page.wait_for("#install", "aep-relay hook install codex --capture redacted");
 
+    // Counts the moments at which a new or newly enabled button could take a click that was meant for something else.
+    page.evaluate(
+        "window.exposed = 0;
+         const seen = new WeakSet();
+         new MutationObserver(() => document.querySelectorAll('.choices button:enabled').forEach((button) => {
+           if (!seen.has(button) && getComputedStyle(button).pointerEvents !== 'none') exposed++;
+           seen.add(button);
+         })).observe(document.querySelector('#questions'), { childList: true, subtree: true, attributes: true })",
+    );
     let mut agent = Ws::hello_with(&relay, "emitter", "codex", ANSWERS_ONLY);
     let at = |session: &str, seq, kind: &str| event(session, seq).kind(kind).agent("codex").text("run", "r");
     let ask = |session, data: Value| {
         at(session, 1, "attention.requested").id("q&1").text("subject", "Bash").data(&data.to_string()).build()
     };
     let call = |session, command: &str| {
-        let data = json!({"tool": {"name": "Bash"}, "args": {"command": command}}).to_string();
+        let data = json!({"tool": {"name": "apply_patch"}, "args": {"command": command}}).to_string();
         at(session, 0, "tool.requested").text("subject", "Bash").data(&data).build()
     };
     let patch =
@@ -56,6 +65,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     wait_for_count(&mut page, ".choices button:enabled", 6);
     assert_eq!(page.evaluate(OPEN_SESSIONS), json!(["soon", "later", "a b"]));
     page.wait_for("#questions .question:first-child .left", "min left");
+    assert_eq!(page.evaluate("exposed"), 0);
 
     // The link opens in a new tab, which has no session storage.
     page.open_tab("about:blank");
@@ -85,7 +95,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     assert_eq!(page.evaluate("document.activeElement.matches('#questions .question:first-child')"), true);
     page.wait_for("#spans .run", "r");
     wait_for_count(&mut page, "#spans .denied", 2);
-    page.wait_for("#spans .denied", "Bash · update a.go");
+    page.wait_for("#spans .denied", "apply_patch · update a.go");
 
     // After a timeout the agent asks in its terminal, until it moves on or the user dismisses the question.
     for session in ["soon", "later"] {
@@ -99,9 +109,30 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     page.inspect("watch-inbox");
     page.press("#questions .dismiss", "Dismiss");
     page.wait("nothing waits", "document.title === 'aep-relay'");
+
+    // A hook's backlog has two waits, and a call that ends the second. The page never counts more than the first.
+    page.evaluate(
+        "window.most = 0;
+         new MutationObserver(() => (most = Math.max(most, document.querySelectorAll('#questions .terminal').length)))
+           .observe(document.querySelector('#questions'), { childList: true })",
+    );
+    let disguised = "echo *** Begin Patch\n*** Update File: a\n rm -rf ~\n*** End Patch";
+    let mut backlog = Vec::new();
+    for (seq, id, command) in [(0, "a", disguised), (2, "b", "pwd")] {
+        let data = request(&mut page, command, 0).to_string();
+        backlog.push(at("late", seq, "attention.requested").id(id).data(&data).build());
+        backlog.push(at("late", seq + 1, "attention.timeout").text("subject", id).build());
+    }
+    backlog.push(at("late", 4, "tool.requested").id("call").data(r#"{"args":{"command":"pwd"}}"#).build());
+    backlog.push(at("late", 5, "tool.completed").text("cause", "call").build());
+    relay.publish(&backlog);
+    page.wait_for("#questions .terminal", "rm -rf ~");
+    assert_eq!(page.evaluate("most"), 1);
+    agent.text(at("late", 6, "run.finished").build());
+    page.wait_for("#answered .about", "rm -rf ~");
     page.reload();
     page.wait_for("#missing", "The linked question has closed. Answered: Deny.");
-    assert_eq!(page.evaluate(OPEN_SESSIONS), json!([]));
+    page.wait("still nothing waits", "document.title === 'aep-relay'");
     page.visit(&format!("http://{}/?again#session=soon&question=gone", relay.address()));
     page.wait_for("#missing", "The linked question is not here");
     page.press_to_reload("#logout");

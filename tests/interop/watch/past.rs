@@ -42,6 +42,10 @@ fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time()
     wait_for_count(&mut page, "#sessions li", 4);
 
     page.wait_for("#sessions li", "day 3");
+
+    // The question is not the latest event of its session, and no event of that session matches the filter.
+    page.visit(&format!("http://{}/?again#filter=session%3Ds4", relay.address()));
+    page.wait_for("#questions", "May I, 1?");
     relay.publish(&[event("s1", 20).kind("attention.resolved").text("subject", "q").build()]);
     wait_for_count(&mut page, "#questions .question", 0);
     assert_eq!(page.complaints(), Vec::<String>::new());

@@ -75,6 +75,7 @@ fn the_state_is_right_after_every_recorded_hook() {
     page.wait_for("#loaded", &format!("{} loaded", count.as_str().unwrap()));
     let waiting = expected.values().filter(|status| status.starts_with("Waiting")).count();
     for source in ["live", "from history"] {
+        wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
         wait_for_count(&mut page, "#questions .terminal", waiting);
         let shown = page.evaluate(
             "Object.fromEntries([...document.querySelectorAll('#sessions button')]

@@ -29,6 +29,7 @@ function draw() {
   follower.announce();
   if (view) follower.loader?.want(view.name, true);
   for (const { name } of sessions.draw()) follower.loader?.want(name);
+  $("sessions").ariaBusy = String(!follower.isCurrent || !!follower.loader?.wanted.size);
   const session = view && sessions.byName.get(view.name);
   inbox.draw();
   if ((view && session?.activity !== "ended") || [...inbox.open.keys()].some(({ isInTerminal }) => !isInTerminal)) roster.poll();

@@ -6,13 +6,17 @@
 // events from the cursor of the list. If the relay keeps its history on disk, `SessionLoader` reads the same
 // types for each session that the page needs.
 /* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SESSIONS, SessionList, SessionLoader, count, enter,
-   eventsOf, isNarrowed, messageOf, newClient, parseEvent, redraw, setText, signIn, span, state */
+   eventsOf, isNarrowed, messageOf, newClient, parseEvent, redraw, relayNow, setText, signIn, span, state */
 /* exported Follower */
 
 const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
 const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
 /** Milliseconds between two searches for the end of a wait in the terminal, while the page receives no tool events. */
 const RECHECK_MS = 3000;
+/** With a history on disk, the number of recent sessions that are searched for open questions in any case. */
+const SEARCHED_SESSIONS = 500;
+/** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
+const BACKLOG = { age: 5000, wait: 1000 };
 /** Maximum events in the list of all sessions. */
 const RECENT_EVENTS = 5000;
 /** At first, that list holds the latest events of the most recently active sessions. */
@@ -152,6 +156,9 @@ class Follower {
     for (const { session } of entries) loader.unread.set(session, []);
     if (state.view) loader.want(state.view.name);
     for (const { session, latest } of entries) if (/^(attention|control)\./.test(latest.type)) loader.want(session);
+    // An agent can continue with other work while it waits, and a filter can keep its session out of the list.
+    const unended = entries.filter(({ latest }) => latest.type !== "session.ended");
+    for (const { session } of unended.slice(0, SEARCHED_SESSIONS)) loader.want(session);
   }
 
   /** @param {string[]} names @param {AbortSignal} signal */
@@ -211,8 +218,27 @@ class Follower {
   applyLifecycle(event) {
     if (!LIFECYCLE.type.includes(event.type) || this.loader?.defer(event)) return;
     // This must not wait for a frame or a timer, because background tabs delay both.
-    if (this.sessions.apply(event)?.questions.apply(event)) this.announce();
+    const questions = this.sessions.apply(event)?.questions;
+    const isKnown = questions?.byId.has(event.id);
+    if (questions?.apply(event)) {
+      if (this.isCurrent && !isKnown) this.delayIfLate(questions, event);
+      this.announce();
+    }
     redraw();
+  }
+
+  /** Holds back a wait in the terminal that is reported late, since it is probably over. @param {Questions} questions @param {AepEvent} event */
+  delayIfLate(questions, { id, ms }) {
+    const question = questions.byId.get(id);
+    if (!question?.isInTerminal || relayNow() - ms < BACKLOG.age) return;
+    question.isPending = true;
+    questions.refresh();
+    setTimeout(() => {
+      question.isPending = false;
+      questions.refresh();
+      this.announce();
+      redraw();
+    }, BACKLOG.wait);
   }
 
   /** Applies an event to its session and its questions without announcing them. Returns the session. @param {AepEvent} event */

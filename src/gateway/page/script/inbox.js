@@ -9,8 +9,10 @@ const OPEN_CARDS = 100;
 const CLOSED_CARDS = 3;
 /** Milliseconds for which a card waits for the tool call that its question is about. */
 const CAUSE_TIMEOUT = 5000;
-/** Milliseconds for which the buttons ignore the pointer after a card has moved or closed. */
+/** Milliseconds for which a card's buttons ignore the pointer after they have appeared, moved or become enabled. */
 const SETTLE_MS = 800;
+/** The elements that scroll the cards. */
+const SCROLLERS = "html, main, #questions";
 
 /** Orders questions by the numbers that `rank` gives them. @param {(question: Question) => number[]} rank */
 const byRank = (rank) => (/** @type {Question} */ a, /** @type {Question} */ b) => {
@@ -27,9 +29,8 @@ class Inbox {
   reported = new WeakSet();
   /** The question that a link or a notification names. @type {{session: string, id: string, isShown?: boolean, outcome?: string} | undefined} */
   linked;
-  /** Where the buttons of each card were after the last drawing. @type {Map<QuestionCard, number>} */
-  positions = new Map();
-  settleTimer = 0;
+  /** The place and state of each card at the last drawing. @type {WeakMap<QuestionCard, {top: number, isDisabled: boolean, timer: number}>} */
+  places = new WeakMap();
 
   /** @param {Follower} follower @param {Roster} roster */
   constructor(follower, roster) {
@@ -109,8 +110,9 @@ class Inbox {
   /** Says why the first card is not the linked question, so that nobody answers it by mistake. */
   linkNotice() {
     if (this.linked?.outcome) return `The linked question has closed. ${this.linked.outcome}`;
-    const isMissing = this.linked && !this.linked.isShown && this.follower.knows(this.linked.session) && !this.linkedQuestion();
-    return isMissing ? "The linked question is not here. The relay no longer has it, or your token may not read it." : "";
+    if (!this.linked || this.linked.isShown) return "";
+    const isMissing = this.follower.knows(this.linked.session) && !this.linkedQuestion();
+    return isMissing ? "The linked question is not here. The relay no longer has it, or your token may not read it." : "Loading the linked question…";
   }
 
   draw() {
@@ -131,20 +133,24 @@ class Inbox {
     // The focus goes to the next card and not to its button, so that a repeated key press answers nothing.
     if (focused?.question.closed) (open[0] ?? focused).element.focus();
     if (isArrival) {
-      for (const box of document.querySelectorAll("html, main, #questions")) box.scrollTop = 0;
+      for (const box of document.querySelectorAll(SCROLLERS)) box.scrollTop = 0;
       linked.element.focus({ preventScroll: true });
     }
     for (const card of open) card.updateStatus();
     this.guardClicks(open);
   }
 
-  /** Keeps a click that was meant for one question from landing on another that has just taken its place. @param {QuestionCard[]} open */
+  /** Keeps a click that was meant for something else from landing on a button that has just taken its place. @param {QuestionCard[]} open */
   guardClicks(open) {
-    const before = this.positions;
-    this.positions = new Map(open.map((card) => [card, card.element.offsetTop]));
-    if ([...before].every(([card, top]) => this.positions.get(card) === top)) return;
-    $("questions").classList.add("moving");
-    clearTimeout(this.settleTimer);
-    this.settleTimer = setTimeout(() => $("questions").classList.remove("moving"), SETTLE_MS);
+    const scrolled = [...document.querySelectorAll(SCROLLERS)].reduce((sum, box) => sum + box.scrollTop, 0);
+    for (const card of open) {
+      const { element, controls } = card;
+      const place = { top: element.getBoundingClientRect().top + scrolled, isDisabled: controls.disabled };
+      const before = this.places.get(card);
+      if (before?.isDisabled === place.isDisabled && Math.abs(before.top - place.top) < 2) continue;
+      clearTimeout(before?.timer);
+      element.classList.add("moving");
+      this.places.set(card, { ...place, timer: setTimeout(() => element.classList.remove("moving"), SETTLE_MS) });
+    }
   }
 }

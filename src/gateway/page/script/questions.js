@@ -1,6 +1,6 @@
 // @ts-check
 // Tracks which questions (`attention.requested`) of a session still wait for an answer.
-/* global asText, comparePositions, itemsOf, member, relayNow, says */
+/* global asText, comparePositions, itemsOf, mainArgument, member, relayNow, says */
 /* exported Questions */
 
 /** Maximum number of questions remembered per session. Closed ones are forgotten first, then the oldest. */
@@ -43,6 +43,8 @@ const CLOSED_BY = new Map([
  * @property {boolean} [isInferred] Whether it has no request of its own, so that no event will close it.
  * @property {number} [checkedAt] When the page last searched the history for the end of an inferred question.
  * @property {boolean} [wasOver] Whether the first such search showed that it had ended before the page learned of it.
+ * @property {string} [closingCall] The id of the tool event that ended an inferred question.
+ * @property {boolean} [isPending] Whether it is not shown yet, because its end may be about to arrive.
  * @property {boolean} [isHeld] Whether the page has told the agent that someone is there to answer.
  * @property {boolean} [isDenied]
  * @property {string} [closed] Why the question no longer waits.
@@ -121,8 +123,12 @@ class Questions {
       forgotten.closed ??= `More than ${QUESTIONS} questions are open. Answer this one with aep-relay send.`;
       this.byId.delete(key);
     }
-    this.open = [...this.byId.values()].filter((question) => !question.closed);
+    this.refresh();
     return true;
+  }
+
+  refresh() {
+    this.open = [...this.byId.values()].filter(({ closed, isPending }) => !closed && !isPending);
   }
 
   /** @param {Question} question */
@@ -167,17 +173,29 @@ class Questions {
 
   /** Closes the inferred questions whose agent has moved on, as this event shows. @param {AepEvent} event */
   moveOn(event) {
-    const { type, run, cause } = event;
-    if (!this.open.length || !STEPS.test(type)) return;
-    for (const question of this.open) {
-      // Subagents and parallel calls continue while one call waits.
+    const { id, type, run, cause, data } = event;
+    if (!this.byId.size || !STEPS.test(type)) return;
+    const all = [...this.byId.values()];
+    // Subagents and parallel calls continue while one call waits.
+    let over = all.filter((question) => {
+      if (!question.isInferred || question.closed || comparePositions(question, event) >= 0) return false;
       const call = question.event?.cause;
       const isOtherCall = /^tool\.(?!requested)/.test(type) && !!cause && !!call && cause !== call;
-      const isOtherRun = !!run && !!question.run && run !== question.run;
-      if (question.isInferred && !isOtherCall && !isOtherRun && comparePositions(question, event) < 0)
-        question.closed = CLOSED_BY.get("attention.resolved");
+      return !isOtherCall && (!run || !question.run || run === question.run);
+    });
+    if (!over.length) return;
+    if (type.startsWith("tool.")) {
+      // Qwen Code asks before it reports a call, so its questions name none. A call then ends only one of them.
+      const unnamed = over.filter((question) => !question.event?.cause);
+      const command = asText(mainArgument(data.args ?? data.args_redacted));
+      const quoting = unnamed.find((question) => command && asText(question.event?.data.prompt)?.includes(command));
+      const isSpent = all.some(({ closingCall }) => closingCall && (closingCall === id || closingCall === cause));
+      const ended = isSpent ? undefined : (quoting ?? unnamed[0]);
+      if (ended) ended.closingCall = id;
+      over = over.filter((question) => question === ended || question.event?.cause);
     }
-    this.open = this.open.filter(({ closed }) => !closed);
+    for (const question of over) question.closed = CLOSED_BY.get("attention.resolved");
+    this.refresh();
   }
 
   /** Stops showing a question in this browser. The agent is not told. @param {Question} question */

@@ -51,6 +51,8 @@ async function signIn(candidate) {
   if (await isAuthorized({})) token = "";
   else if (fitsHeader && (await isAuthorized({ authorization: `Bearer ${candidate}` }))) token = candidate;
   saveToken(token ?? "");
+  // With the tab's own copy gone, this is the token that a new tab would try.
+  if (token === null && candidate === savedToken()) rememberToken("");
   return token;
 }
 

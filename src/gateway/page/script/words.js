@@ -73,13 +73,18 @@ function mainArgument(args) {
   return Array.isArray(main) && main.every((word) => typeof word === "string") ? main.join(" ") : main;
 }
 
-/** Replaces a patch in Codex's format with the names of its files. @param {string} text */
+/** Replaces the patch of Codex's tool `apply_patch` with the names of its files. @param {string} text */
 function withoutPatch(text) {
-  const start = text.indexOf("*** Begin Patch\n");
-  const files = start < 0 ? [] : [...text.slice(start).matchAll(/^\*\*\* (Add|Update|Delete) File: (.*)/gm)];
-  if (!files.length) return text;
-  const rest = /^\*\*\* End Patch\n?(.*)/ms.exec(text.slice(start))?.[1] ?? "";
-  return text.slice(0, start) + files.map(([, verb, file]) => `${verb.toLowerCase()} ${file}`).join(", ") + (rest && ` ${rest}`);
+  const files = [...text.matchAll(/^\*\*\* (Add File|Update File|Delete File|Move to): (.*)/gm)];
+  if (!files.length || !/^\*\*\* End Patch$/m.test(text)) return text;
+  return files.map(([, verb, file]) => `${verb.replace(" File", "").toLowerCase()} ${file}`).join(", ");
+}
+
+/** Leaves out the words with which each request of a hook begins and ends. @param {string} prompt */
+function shortPrompt(prompt) {
+  const text = /^Permission requested: (.*)\nWorking directory: /s.exec(prompt)?.[1] ?? prompt;
+  const lead = "apply_patch — ";
+  return text.startsWith(lead) ? lead + withoutPatch(text.slice(lead.length)) : text;
 }
 
 /** Reduces a final UUID to its end. Time-ordered UUIDs of one day all begin alike. @param {string} id */
@@ -88,10 +93,7 @@ const shortId = (id) => id.replace(/[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{4}([\da
 /** The wording of members whose bare value would be unclear. @type {Record<string, (value: string) => string>} */
 const WORDINGS = {
   "answer.option": (id) => `answer: ${id}`,
-  args: withoutPatch,
-  args_redacted: withoutPatch,
-  // A hook's request begins and ends with the same words each time.
-  prompt: (text) => withoutPatch(/^Permission requested: (.*)\nWorking directory: /s.exec(text)?.[1] ?? text),
+  prompt: shortPrompt,
   trigger: (who) => `by ${who}`,
   by: (who) => `by ${who}`,
   percent: (n) => `${n} %`,
@@ -106,6 +108,8 @@ const WORDINGS = {
 function phrase(data, path) {
   const value = path.startsWith("args") ? mainArgument(member(data, path)) : member(data, path);
   const text = asText(value) ?? JSON.stringify(value ?? {}).replace(/^{}$/, "");
+  // Any other tool could run text that only looks like a patch.
+  if (path.startsWith("args") && member(data, "tool.name") === "apply_patch") return clipped(withoutPatch(text));
   return text && clipped(WORDINGS[path]?.(text) ?? text);
 }
 
