@@ -78,6 +78,7 @@ fn inside_the_network_namespace() {
     let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
     let relay = Relay::start(|options| {
         options.token(token.trim()).env("AEP_PORT", 8787);
+        options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", home.0.join("data").display());
     });
     configure_codex(&home, model);
     let url = format!("http://127.0.0.1:8787/#token={}", token.trim());

@@ -85,7 +85,8 @@ fn a_question_from_the_backlog_arrives_expired_and_before_a_new_question() {
     setup.restart(|options| {
         options.env("AEP_VALIDATE", "strict");
     });
-    let mut live = Sse::subscribe(&setup.relay, &[]);
+    // A background process may already have sent the backlog.
+    let mut live = Sse::subscribe(&setup.relay, &[("from", "all")]);
     let waiting = setup.start(&permission("new"), &[]);
     let events: Vec<Value> = (0..6).map(|_| live.message().json()).collect();
     assert_eq!(sequence_numbers(&events), [0, 1, 2, 3, 4, 5]);
@@ -183,4 +184,18 @@ fn a_question_whose_hook_gives_up_behind_the_backlog_arrives_expired() {
     let (question, end) = (live.message().json(), live.message().json());
     assert!(question["data"]["expires_at"].as_str().unwrap() <= question["time"].as_str().unwrap(), "{question}");
     assert_eq!(end["data"]["respond_via"], json!(["oob"]));
+}
+
+#[test]
+fn a_question_asked_during_an_outage_arrives_without_a_later_hook() {
+    for (wait, expected) in
+        [("--wait=1h", "attention.requested attention.resolved"), ("--wait=0", "attention.requested")]
+    {
+        let mut setup = setup_with_backlog(0);
+        setup.start(&permission("ls"), &[wait]).expect_no_decision(KEPT);
+        setup.restart(|_| {});
+        wait_until("the backlog is sent", || setup.backlog().is_none());
+        assert_eq!(setup.types().join(" "), expected);
+        assert_eq!(setup.events().last().unwrap()["data"]["respond_via"], json!(["oob"]));
+    }
 }

@@ -83,7 +83,10 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     };
     session.save()?;
     // The next hook that gets the session's lock must see that there is no listener.
-    Ok(File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?)
+    File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
+    drop(session);
+    // After an outage the agent waits at its prompt, so no later hook would report that.
+    files.backlog().drain(&listener.link, command.timeout)
 }
 
 /// Returns the first frame of a connection that receives answers.

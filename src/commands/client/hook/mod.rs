@@ -66,7 +66,7 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
         HookAction::Listen(session) => listener::run(command, config, session)?,
         HookAction::SendBacklog => {
             let link = RelayLink::configured(&command.url, config);
-            EventBacklog::new(command)?.drain(&link, DEFAULT_TIMEOUT.max(command.timeout))?;
+            EventBacklog::new(command)?.drain(&link, command.timeout)?;
         }
         HookAction::Publish => {
             panic::set_hook(Box::new(|panic| give_up(&format!("internal error: {panic}"))));
@@ -123,7 +123,14 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     drop(session);
     watchdog.hand_over_backlog_on_timeout();
     let send_events = || send(command, &link, &files, &saved, &policy);
-    let Some((_mark, id)) = waiting else { return send_events().and(outcome) };
+    let Some((_mark, id)) = waiting else {
+        let sent = send_events();
+        // No later hook comes while the agent waits at its prompt.
+        if sent.is_err() && question.is_some() {
+            watchdog::send_backlog_in_background();
+        }
+        return sent.and(outcome);
+    };
 
     let mut was_published = false;
     let answer = wait_for_answer(&files, &id, || {

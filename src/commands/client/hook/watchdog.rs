@@ -26,6 +26,11 @@ pub(super) fn start_in_background(argument: &str, input: Stdio) -> io::Result<()
     command.stdin(input).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().map(drop)
 }
 
+/// Starts a process that sends the backlog once the relay takes it.
+pub(super) fn send_backlog_in_background() {
+    let _left_to_later_hooks = start_in_background("--send-backlog", Stdio::null());
+}
+
 /// A thread that ends the process when its time is up, whatever the process is blocked on.
 pub(super) struct HookWatchdog {
     limits: Sender<(Duration, String)>,
@@ -47,7 +52,7 @@ impl HookWatchdog {
                 }
             }
             if has_stored_events.load(Ordering::Relaxed) {
-                let _left_to_later_hooks = start_in_background("--send-backlog", Stdio::null());
+                send_backlog_in_background();
                 limit.1 += "; unsent events are kept";
             }
             give_up(&limit.1)

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fs::File;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use super::EventBacklog;
@@ -12,11 +12,15 @@ use crate::commands::client::hook::mapping::{json, text_of};
 use crate::commands::client::hook::{HookResult, files};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::notice;
+use crate::commands::http::DEFAULT_TIMEOUT;
 use crate::wire::json::{ObjectWriter, value_at};
 
 /// The first request is small, so that a hook makes progress over a slow link. Each success doubles the size.
 const FIRST_BATCH_BYTES: usize = 16 << 10;
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// How long a background process waits for the relay to return. After that, the events wait for a later hook.
+const RETRY_TIME: Duration = Duration::from_secs(600);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The right to publish a backlog's events. It ends when this value is dropped or the process exits.
 pub(in crate::commands::client::hook) struct BacklogSender<'a> {
@@ -52,11 +56,21 @@ impl EventBacklog {
         if own.is_some_and(|own| !events.contains(own)) { Ok(()) } else { sender.send(link, &events, timeout) }
     }
 
-    /// Sends until the backlog is empty or a request fails, unless another process is already doing that.
+    /// Sends until the backlog is empty, unless another process is already doing that. Retries after a temporary
+    /// failure.
     pub(in crate::commands::client::hook) fn drain(&self, link: &RelayLink, timeout: Duration) -> HookResult<()> {
         let Some(_only_one) = files::try_lock(&self.path.with_extension("drain"))? else { return Ok(()) };
+        let started = Instant::now();
         while !self.events()?.is_empty() {
-            self.send(link, timeout, None)?;
+            let Err(error) = self.send(link, DEFAULT_TIMEOUT.max(timeout), None) else { continue };
+            let is_temporary = error.downcast_ref().is_some_and(|error: &LinkError| match error {
+                LinkError::Failed(_) => true,
+                LinkError::Refused(refusal) => refusal.is_temporary(),
+            });
+            if !is_temporary || started.elapsed() > RETRY_TIME {
+                return Err(error);
+            }
+            thread::sleep(RETRY_INTERVAL);
         }
         Ok(())
     }
