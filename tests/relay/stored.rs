@@ -247,6 +247,23 @@ fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
 }
 
 #[test]
+fn a_drain_answers_what_it_has_accepted_and_leaves_everything_in_the_database() {
+    let (directory, moved) = (scratch("history"), scratch_directory("moved"));
+    let mut relay = start(&directory, 2, &[]);
+    let (sent, mut publisher) = (six_sessions(0..100), Http::connect(&relay));
+    let mut stream = CursorStream::now(&relay, "{}");
+    let fields = [("Content-Type", "application/x-ndjson"), ("Authorization", &format!("Bearer {TOKEN}"))];
+    publisher.send(request("POST", "/events", &fields, sent.join("\n").as_bytes()));
+    stream.events(1);
+    relay.signal("TERM");
+    assert_eq!(publisher.response().status, 202);
+    drop((publisher, stream));
+    assert!(relay.exit_status().success());
+    fs::copy(directory.join("history.db"), moved.join("history.db")).unwrap();
+    assert_eq!(sorted(replay(&start(&moved, 2, &[]), &[])), sorted(sent));
+}
+
+#[test]
 fn a_backup_has_the_history_and_newer_cursors_get_a_gap_after_a_restore() {
     let (directory, copy) = (scratch("history"), scratch("backup"));
     let relay = start(&directory, 2, &[]);

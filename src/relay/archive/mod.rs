@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
 use siphasher::sip::SipHasher13;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use crate::engine::service::CoreId;
 use crate::ops::metrics::FeatureMetrics;
@@ -57,8 +57,9 @@ pub(crate) struct ArchiveWorker {
     /// The pages to read, each with its owner and its client's core.
     reads: VecDeque<(CoreId, CoreId, Box<PageRequest>)>,
     ticked_ms: u64,
-    written_ms: u64,
-    /// Whether the database may have work that waits for a pause in publishing.
+    /// When the thread started or last got a request.
+    busy_ms: Option<u64>,
+    /// Whether the database may have work that waits for a pause in the requests.
     is_untidy: bool,
     /// When the last attempt to write failed, unless a later one has succeeded.
     failed_ms: Option<u64>,
@@ -97,7 +98,7 @@ impl ArchiveWorker {
             first: None,
             reads: VecDeque::new(),
             ticked_ms: 0,
-            written_ms: 0,
+            busy_ms: None,
             is_untidy: true,
             failed_ms: None,
             is_failure_logged: false,
@@ -117,8 +118,11 @@ impl ArchiveWorker {
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
-        // This only shortens the next start. Closing the database writes it through to the disk.
+        // This only shortens the next start.
         while self.database.tidy() == Ok(true) {}
+        if let Err(error) = self.database.empty_log() {
+            warn!(%error, "the newest events remain in history.db-wal, so keep that file with history.db");
+        }
     }
 
     /// Commits the waiting batches and reads a few pages. Returns whether work is left.
@@ -128,6 +132,8 @@ impl ArchiveWorker {
         }
         let mut batches = Vec::new();
         let waiting: Vec<_> = self.first.take().into_iter().chain(self.requests.try_iter()).collect();
+        let busy_ms = self.busy_ms.filter(|_| waiting.is_empty()).unwrap_or(now_ms);
+        self.busy_ms = Some(busy_ms);
         for (owner, request) in waiting {
             match request {
                 ArchiveRequest::Write(batch) => batches.push((owner, batch)),
@@ -143,7 +149,7 @@ impl ArchiveWorker {
             let Some((owner, reader, request)) = self.reads.pop_front() else { break };
             self.read(owner, reader, *request, now_ms, post);
         }
-        let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(self.written_ms) >= TICK_MS;
+        let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(busy_ms) >= TICK_MS;
         if self.is_untidy && is_quiet {
             // A failure here loses nothing, and the next write reports its cause.
             self.is_untidy = self.database.tidy() == Ok(true);
@@ -185,7 +191,7 @@ impl ArchiveWorker {
                 let bounds = self.database.bounds();
                 self.status.set_committed(bounds.last, bounds.disordered);
                 self.metrics.history_events.add(stored);
-                (is_written, self.is_untidy, self.written_ms) = (true, true, now_ms);
+                (is_written, self.is_untidy) = (true, true);
             }
             self.publish_removed();
             self.note_outcome(result.map(drop), now_ms);

@@ -328,7 +328,8 @@ impl<'r> StoredPageReader<'r> {
         };
         let (events, end) = (changed().map(|session| session.events).sum::<u64>(), last.min(until));
         after = after.max(first - 1);
-        if events > INDEXED_EVENTS_MAX.min(end.saturating_sub(after)) {
+        let is_disordered = sessions.iter().any(|session| session.is_disordered);
+        if events > INDEXED_EVENTS_MAX || (is_disordered && events > end.saturating_sub(after)) {
             return Ok(Some(self.scan(Some(sessions), (after, end), write)?)
                 .filter(|done| *done < end)
                 .unwrap_or(until));

@@ -38,11 +38,10 @@ impl Relay {
     #[cold]
     pub(super) fn on_unstored(&mut self, out: &mut dyn Outbox, owner: CoreId, receipt: Receipt) {
         if let Receipt::Post(job) = receipt {
-            return self
-                .ingest
-                .fail_post(job, owner)
-                .into_iter()
-                .for_each(|conn| out.respond(conn, unstored_response()));
+            for conn in self.ingest.fail_post(job, owner) {
+                out.respond(conn, unstored_response());
+            }
+            return;
         }
         // A batch does not record its WebSockets, so every client with unconfirmed events must reconnect.
         let unconfirmed = self.parties.all().iter().filter(|(_, party)| party.published || party.awaiting);

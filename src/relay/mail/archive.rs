@@ -68,6 +68,7 @@ pub(crate) enum ArchiveRequest {
 
 /// A message from the history thread.
 #[derive(Debug)]
+#[allow(clippy::vec_box, reason = "the batches arrive and leave in boxes")]
 pub enum ArchiveMail {
     /// To the owner: its oldest unanswered batches, with their arrival numbers.
     Written(Vec<Box<OwnedBatch>>),

@@ -6,7 +6,7 @@
 
 use super::HistoryDatabase;
 use super::read::PlaceOrder;
-use super::rows::{HistoryError, HistoryResult, StoredSession};
+use super::rows::{HistoryResult, StoredSession};
 
 /// The events that one commit overwrites, which limits the growth of the write-ahead log.
 const STEP_EVENTS: u32 = if cfg!(test) { 3 } else { 512 };
@@ -27,16 +27,13 @@ impl HistoryDatabase {
             database.names.get_mut().clear();
             // The name of a session that retention has removed may be left too.
             Ok(database.connection.execute_batch(
-                "CREATE TEMP TABLE remaining AS SELECT * FROM session;
+                "CREATE TABLE remaining AS SELECT * FROM session;
                  DELETE FROM session;
                  INSERT INTO session SELECT * FROM remaining;
                  DROP TABLE remaining;",
             )?)
         })?;
-        let is_blocked = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))?;
-        if is_blocked {
-            return Err(HistoryError::new("another process, such as a backup, is reading history.db"));
-        }
+        self.empty_log()?;
         Ok(session.is_some_and(|session| session.events > 0))
     }
 

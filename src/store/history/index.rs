@@ -5,6 +5,7 @@
 //!
 //! Invariant: a session's row counts exactly its entries in `place`, which are its events up to `last_arrival`.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 
@@ -204,8 +205,8 @@ impl HistoryDatabase {
         let mut rows: HashMap<u64, Option<StoredSession>> = HashMap::new();
         for (id, place) in newest {
             self.bounds.last = self.bounds.last.max(place.arrival);
-            if !rows.contains_key(&id) {
-                rows.insert(id, self.name_of(id)?.map(|name| self.session_row(&name)).transpose()?.flatten());
+            if let Entry::Vacant(vacant) = rows.entry(id) {
+                vacant.insert(self.name_of(id)?.map(|name| self.session_row(&name)).transpose()?.flatten());
             }
             let Some(Some(row)) = rows.get(&id) else { continue };
             if place.arrival <= row.last_arrival {

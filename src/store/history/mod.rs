@@ -227,6 +227,14 @@ impl HistoryDatabase {
         Ok(())
     }
 
+    /// Writes all commits to the disk, and empties the write-ahead log.
+    pub(crate) fn empty_log(&mut self) -> HistoryResult<()> {
+        if self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
+            return Err(HistoryError::new("another process, such as a backup, is reading history.db"));
+        }
+        Ok(())
+    }
+
     /// Returns the processes that have used the database, oldest first.
     pub(crate) fn processes(&self) -> HistoryResult<Vec<ProcessRow>> {
         let select = "SELECT id, cores, key0, key1, began_after, is_imported FROM process ORDER BY number";

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::ops::Bound;
 use std::sync::{Arc, LazyLock};
 
-use rusqlite::{OptionalExtension, params};
+use rusqlite::{OptionalExtension, Rows, params};
 
 use super::HistoryDatabase;
 use super::rows::{EventPlace, HistoryResult, Placement, StoredSession, unsigned};
@@ -13,6 +13,8 @@ use super::rows::{EventPlace, HistoryResult, Placement, StoredSession, unsigned}
 const CACHED_NAMES_MAX: usize = 16 << 10;
 /// Longer names are not cached.
 const CACHED_NAME_BYTES_MAX: usize = 256;
+/// A list of names ends early once they have this many bytes.
+const LIST_BYTES: usize = 1 << 20;
 
 /// The part of a session to read, by the [`EventPlace::key`] of its events.
 #[derive(Debug, Clone, Copy)]
@@ -49,8 +51,7 @@ impl HistoryDatabase {
             Bound::Unbounded => return self.names(Bound::Included(""), count),
         };
         let mut statement = self.connection.prepare_cached(select)?;
-        let names = statement.query_map(params![from, count], |row| row.get(0))?;
-        Ok(names.collect::<rusqlite::Result<_>>()?)
+        Ok(collect_names(statement.query(params![from, count])?)?)
     }
 
     /// Returns the last arrival number and the name of up to `count` sessions, highest first. They are those below
@@ -66,16 +67,20 @@ impl HistoryDatabase {
                       WHERE last_arrival < ?1 AND last_arrival > ?2 AND earliest_ms <= ?3 ORDER BY last_arrival DESC";
         let mut statement = self.connection.prepare_cached(select)?;
         let mut rows = statement.query([clamped(before), self.bounds.removed.cast_signed(), until_ms])?;
-        let mut found = Vec::new();
+        let (mut found, mut bytes) = (Vec::new(), 0);
         while found.len() < count
+            && bytes < LIST_BYTES
             && let Some(row) = rows.next()?
         {
             let name: Arc<str> = row.get(1)?;
             if !self.unindexed.contains_key(&name) && admits(&name) {
+                bytes += name.len();
                 found.push((unsigned(row, 0)?, name));
             }
         }
-        let open = self.unindexed.values().map(|open| open.session());
+        // The list is complete only down to the row at which it ended early.
+        let lowest = found.last().filter(|_| bytes >= LIST_BYTES).map_or(0, |(arrival, _)| *arrival);
+        let open = self.unindexed.values().map(|open| open.session()).filter(|open| open.last_arrival > lowest);
         let open = open.filter(|open| open.last_arrival < before && open.earliest_ms <= until_ms && admits(&open.name));
         found.extend(open.map(|open| (open.last_arrival, Arc::clone(&open.name))));
         found.sort_unstable_by_key(|(arrival, _)| Reverse(*arrival));
@@ -120,7 +125,7 @@ impl HistoryDatabase {
     }
 
     /// Returns the first `count` places of a session with an arrival number in `(after, until]`, in order of arrival.
-    /// This reads the session's whole index.
+    /// This reads the session's index from its end back to `after`, or all of it if the session is disordered.
     pub(crate) fn places_arrived(
         &self,
         session: &StoredSession,
@@ -128,12 +133,20 @@ impl HistoryDatabase {
         count: u32,
     ) -> HistoryResult<Vec<EventPlace>> {
         static SELECT: LazyLock<String> = LazyLock::new(|| {
-            let condition = "session = ?1 AND arrival > ?2 AND arrival <= ?3";
-            format!("SELECT {} FROM place WHERE {condition} ORDER BY arrival LIMIT ?4", EventPlace::COLUMNS)
+            let order = "epoch DESC, seq DESC, arrival DESC";
+            format!("SELECT {} FROM place WHERE session = ?1 ORDER BY {order}", EventPlace::COLUMNS)
         });
-        let values = [session.id.cast_signed(), clamped(after.max(self.bounds.removed)), clamped(until), count.into()];
         let mut statement = self.connection.prepare_cached(&SELECT)?;
-        let mut places = statement.query_map(values, EventPlace::of_row)?.collect::<rusqlite::Result<Vec<_>>>()?;
+        let mut places = Vec::new();
+        for place in statement.query_map([session.id.cast_signed()], EventPlace::of_row)? {
+            let place = place?;
+            if place.arrival > after.max(self.bounds.removed) {
+                places.extend(Some(place).filter(|place| place.arrival <= until));
+            } else if !session.is_disordered {
+                break;
+            }
+        }
+        places.sort_unstable_by_key(|place| place.arrival);
         places.extend(self.waiting(session).iter().filter(|place| place.arrival > after && place.arrival <= until));
         places.truncate(count as usize);
         Ok(places)
@@ -200,6 +213,19 @@ impl HistoryDatabase {
         }
         Ok(name)
     }
+}
+
+/// Reads rows that consist of a name, up to [`LIST_BYTES`].
+pub(super) fn collect_names(mut rows: Rows<'_>) -> rusqlite::Result<Vec<Arc<str>>> {
+    let (mut names, mut bytes) = (Vec::new(), 0);
+    while bytes < LIST_BYTES
+        && let Some(row) = rows.next()?
+    {
+        let name: Arc<str> = row.get(0)?;
+        bytes += name.len();
+        names.push(name);
+    }
+    Ok(names)
 }
 
 /// Converts a bound on arrival numbers, which may come from a client.

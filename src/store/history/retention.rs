@@ -3,7 +3,7 @@
 //! The index entries of a dropped segment are deleted later and in bulk, for the reason that they are written in bulk.
 //! Until then, queries skip them.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use rusqlite::params;
@@ -11,6 +11,7 @@ use rusqlite::params;
 use super::HistoryDatabase;
 use super::append::ROW_BYTES;
 use super::index::INDEX_LAG;
+use super::read::collect_names;
 use super::rows::{EventPlace, HistoryResult, StoredSession, unsigned};
 use super::schema::{PAGE_BYTES, SEGMENT_COLUMNS};
 
@@ -211,8 +212,7 @@ impl HistoryDatabase {
     fn sweep(&mut self, lag: u64) -> HistoryResult<bool> {
         let select = "SELECT name FROM session WHERE first_arrival <= ?1 ORDER BY first_arrival LIMIT ?2";
         let values = [self.bounds.removed.saturating_sub(lag).cast_signed(), SWEEP_SESSIONS];
-        let names: Vec<Arc<str>> =
-            self.connection.prepare_cached(select)?.query_map(values, |row| row.get(0))?.collect::<Result<_, _>>()?;
+        let names = collect_names(self.connection.prepare_cached(select)?.query(values)?)?;
         if names.is_empty() {
             return Ok(false);
         }

@@ -80,16 +80,14 @@ pub(super) const SEGMENT_COLUMNS: &str = "(
 pub(super) fn open(path: &Path, log_bytes: u64) -> Result<Connection, StoreError> {
     let store_error = |error| open_error(path, error);
     let connection = Connection::open(path).map_err(store_error)?;
-    // A file that is refused must stay as it is.
-    let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
-    connection.set_db_config(no_checkpoint, true).map_err(store_error)?;
+    // A file that is refused must stay as it is. This also keeps the `-shm` file, which a full disk has no room for.
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(store_error)?;
     let version = connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(store_error)?;
     let newest = MIGRATIONS.len() as i64;
     if version > newest {
         return Err(StoreError::Newer(path.to_owned(), version, newest));
     }
     prepare(&connection, version, log_bytes).map_err(store_error)?;
-    connection.set_db_config(no_checkpoint, false).map_err(store_error)?;
     Ok(connection)
 }
 

@@ -151,7 +151,7 @@ fn a_lower_size_limit_shrinks_the_file() {
     let mut database = HistoryDatabase::open(&directory.0, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
     database.enforce_limits(0).unwrap();
     assert_eq!(database.session("s").unwrap().unwrap().highest, (0, 399));
-    drop(database);
+    database.empty_log().unwrap();
     assert!(directory.contents().len() <= 1 << 20);
 }
 
@@ -169,4 +169,20 @@ fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
     fs::write(&file, &damaged).unwrap();
     assert!(matches!(open(), Err(StoreError::Damaged(..))));
     assert_eq!(fs::read(file).unwrap(), damaged);
+}
+
+#[test]
+fn lists_of_long_names_end_early_and_can_be_continued() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    for seq in 0..16 {
+        append(&mut database, &format!("{seq:x}").repeat(400_000), seq, "{}", 0).unwrap();
+    }
+    assert_eq!(database.names(std::ops::Bound::Unbounded, 100).unwrap().len(), 3);
+    let mut listed = vec![u64::MAX];
+    while listed.len() <= 16 {
+        let part = database.latest_sessions(listed[listed.len() - 1], i64::MAX, 100, &mut |_| true).unwrap();
+        assert!((1..=9).contains(&part.len()));
+        listed.extend(part.iter().map(|(arrival, _)| arrival));
+    }
+    assert_eq!(listed[1..], (1..=16).rev().collect::<Vec<u64>>());
 }

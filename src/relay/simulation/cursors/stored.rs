@@ -51,8 +51,8 @@ impl CursorWorld {
     }
 }
 
-/// Returns the numbers of gap notices and of refused POSTs.
-fn run_seeds(age: Duration) -> (usize, usize) {
+/// Runs the simulation, and checks that the disk has failed and that only the age limit has caused gaps.
+fn run_seeds(age: Duration) {
     let only = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
     let (mut gaps, mut refusals) = (0, 0);
     for seed in only.map_or(0..SEEDS / 10, |seed| seed..seed + 1) {
@@ -70,17 +70,16 @@ fn run_seeds(age: Duration) -> (usize, usize) {
         gaps += world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
         refusals += world.refusals;
     }
-    (gaps, refusals)
+    let is_covered = refusals > 0 && (gaps == 0) == (age == FOREVER);
+    assert!(only.is_some() || is_covered, "{gaps} gaps, {refusals} refused POSTs");
 }
 
 #[test]
 fn crashes_and_a_slow_or_failing_disk_lose_no_accepted_event_and_cause_no_gap() {
-    let (gaps, refusals) = run_seeds(FOREVER);
-    assert!(gaps == 0 && refusals > 0, "{gaps} gaps, {refusals} refused POSTs");
+    run_seeds(FOREVER);
 }
 
 #[test]
 fn events_that_the_age_limit_removes_are_delivered_or_covered_by_a_gap() {
-    let (gaps, _) = run_seeds(Duration::from_millis(300));
-    assert!(gaps > 0, "no consumer fell behind the age limit");
+    run_seeds(Duration::from_millis(300));
 }
