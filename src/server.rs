@@ -79,8 +79,8 @@ struct StartedRelay {
     reloader: Arc<ConfigReloader>,
     /// The store thread. It ends after the cores, once it has written all queued changes.
     store: Option<JoinHandle<()>>,
-    /// The history thread, or else the thread that deletes old snapshots. It ends after the cores.
-    history: Option<JoinHandle<()>>,
+    /// The history thread and the thread that deletes old snapshots. They end after the cores.
+    history: Vec<JoinHandle<()>>,
     lease: Option<LeaseThread>,
     devices: Option<DeviceThreads>,
     cluster: cluster::ClusterMembership,
@@ -146,14 +146,13 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     });
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
     let (mut relays, shared, snapshot) = create_relays(&config, &metrics);
-    let history = match (history, &config.snapshot) {
-        (Some(database), _) => {
-            let port = (bound.address(), bound.poster());
-            Some(history::start(database, &config, (&mut relays, &shared), port, &metrics)?)
-        }
-        (None, Some(path)) => Some(snapshot::remove_copies_on_erasure(path, &mut relays)?),
-        (None, None) => None,
-    };
+    let history = history.map(|database| {
+        history::start(database, &config, (&mut relays, &shared), (bound.address(), bound.poster()), &metrics)
+    });
+    let mut history: Vec<_> = history.transpose()?.into_iter().collect();
+    history.extend(
+        config.snapshot.as_ref().map(|path| snapshot::remove_copies_on_erasure(path, &mut relays)).transpose()?,
+    );
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
     let (mut relays, mut inquiries) = (relays.into_iter(), inquiries.into_iter());
@@ -325,8 +324,8 @@ impl StartedRelay {
         let outcome = engine.join();
         drop(lease);
         cluster.leave();
-        // A panic of this thread has already been reported.
-        history.map(JoinHandle::join);
+        // A panic of these threads has already been reported.
+        history.into_iter().for_each(|thread| drop(thread.join()));
         let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared }| {
             snapshot::save(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
         });

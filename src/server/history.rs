@@ -71,8 +71,8 @@ fn import_snapshot(
             tracing::info!(events, "snapshot imported into the history");
         }
         snapshot::remove(path)?;
+        snapshot::remove_copies(path);
     }
-    snapshot::remove_copies(path);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::LOCK;
 use super::directory::DataDirectory;
-use super::history::HISTORY_FILE;
+use super::history::{self, HISTORY_FILE};
 
 /// The session transport's database in a data directory.
 pub(crate) const DELIVERY_FILE: &str = "delivery.db";
@@ -82,19 +82,27 @@ fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
     let connection = Connection::open_with_flags(&database, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
+    // Otherwise the copy has stale rows in the unused space of its pages, which an erasure cannot reach.
+    connection.pragma_update(None, "secure_delete", true)?;
     connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or("the backup directory's path is not valid UTF-8")?])?;
     if database.ends_with(DELIVERY_FILE) {
-        skip_sequences(&copy)?;
+        skip_sequences(&open_copy(&copy)?)?;
+    } else if database.ends_with(HISTORY_FILE) {
+        history::mark_copy(&open_copy(&copy)?)?;
     }
     Ok(file.sync_all()?)
 }
 
-/// Moves each session's next sequence in a copy far ahead, so that a restored relay reuses no cursor that the original
-/// has given out since. The distance is random, because the original may have been restored from an earlier copy.
-fn skip_sequences(copy: &Path) -> rusqlite::Result<()> {
+fn open_copy(copy: &Path) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags(copy, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     // An incomplete copy is discarded, so it needs no journal.
     connection.pragma_update(None, "journal_mode", "OFF")?;
+    Ok(connection)
+}
+
+/// Moves each session's next sequence in a copy far ahead, so that a restored relay reuses no cursor that the original
+/// has given out since. The distance is random, because the original may have been restored from an earlier copy.
+fn skip_sequences(connection: &Connection) -> rusqlite::Result<()> {
     if connection.column_exists(None, "session", "sequence_reserved")? {
         let skip = "UPDATE session SET sequence_reserved = sequence_reserved + (1 << 40) + abs(random() % (1 << 40))";
         connection.execute(skip, [])?;

@@ -154,6 +154,21 @@ impl DataDirectory {
         }
     }
 
+    /// Returns the bytes that the relay may still write, or `None` if the file system does not say.
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        let space = rustix::fs::statvfs(&self.path).ok().filter(|space| space.f_blocks > 0)?;
+        #[cfg(test)]
+        if self.path == Path::new(PLACEHOLDER) {
+            return None;
+        }
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
+    /// Returns the size of a file in the directory, or 0 if it is missing.
+    pub(super) fn file_bytes(&self, name: &str) -> u64 {
+        fs::metadata(self.path.join(name)).map_or(0, |file| file.len())
+    }
+
     /// Creates the reserve. Fails unless [`SPARE_BYTES`] remain free after that.
     pub(super) fn reserve(&self) -> io::Result<()> {
         #[cfg(test)]

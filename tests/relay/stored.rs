@@ -178,6 +178,19 @@ fn history_pages_reach_everything_on_disk_and_start_at_a_time() {
 }
 
 #[test]
+fn a_list_continues_past_thousands_of_sessions_that_do_not_match() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[]);
+    for first in [0, 800, 1600] {
+        relay
+            .publish(&(first..first + 800).map(|session| event(&format!("s{session}"), 0).build()).collect::<Vec<_>>());
+    }
+    assert!(relay.term().success());
+    let listed = pages(&start(&directory, 2, &[]), &[("filter", r#"{"session":["s0","s1300"]}"#)]);
+    assert_eq!(listed.iter().flat_map(|page| column(page, "sessions", "session")).collect::<Vec<_>>(), ["s1300", "s0"]);
+}
+
+#[test]
 fn the_size_limit_removes_the_oldest_events_and_resumes_report_it() {
     let directory = scratch("history");
     let relay = start(&directory, 2, &[("AEP_HISTORY_BYTES", "1MiB"), TINY_MEMORY[0]]);
@@ -264,7 +277,7 @@ fn a_drain_answers_what_it_has_accepted_and_leaves_everything_in_the_database() 
 }
 
 #[test]
-fn a_backup_has_the_history_and_newer_cursors_get_a_gap_after_a_restore() {
+fn a_backup_has_the_history_and_every_cursor_gets_a_gap_after_a_restore() {
     let (directory, copy) = (scratch("history"), scratch("backup"));
     let relay = start(&directory, 2, &[]);
     let (early, saved) = (cursor_now(&relay), six_sessions(0..3));
@@ -275,7 +288,11 @@ fn a_backup_has_the_history_and_newer_cursors_get_a_gap_after_a_restore() {
     let (restored, later) = (start(&copy, 3, &[]), six_sessions(4..8));
     restored.publish(&later);
     assert_eq!(CursorStream::resume(&restored, "{}", &late).replay(), replayed(&["evicted"], &later));
-    assert_eq!(CursorStream::resume(&restored, "{}", &early).replay(), replayed(&[], &[saved, later].concat()));
+    assert_eq!(
+        CursorStream::resume(&restored, "{}", &early).replay(),
+        replayed(&["evicted"], &[saved, later].concat())
+    );
+    assert_eq!(CursorStream::resume(&restored, "{}", &cursor_now(&restored)).replay(), replayed(&[], &[]));
 }
 
 #[test]

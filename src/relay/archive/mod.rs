@@ -162,7 +162,6 @@ impl ArchiveWorker {
         self.ticked_ms = now_ms;
         let removed = self.database.bounds().removed;
         let result = self.database.enforce_limits(now_ms);
-        // This also lets SQLite reuse the write-ahead log, if a full disk keeps that from growing.
         let synced = self.database.sync();
         self.is_untidy |= self.database.bounds().removed > removed;
         self.publish_removed();
@@ -182,7 +181,8 @@ impl ArchiveWorker {
         }
         let mut is_written = false;
         if self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS) {
-            let result = self.database.keep_up(now_ms).and_then(|()| {
+            let bytes = batches.iter().map(|(_, owned)| owned.batch.bytes_len() as u64).sum();
+            let result = self.database.make_room(bytes).and_then(|()| self.database.keep_up(now_ms)).and_then(|()| {
                 self.database.write(|database| {
                     batches.iter_mut().map(|(_, batch)| append(database, batch, now_ms)).sum::<HistoryResult<u64>>()
                 })

@@ -24,6 +24,8 @@ use crate::store::history::{EventPlace, HistoryDatabase, HistoryResult, PlaceOrd
 
 /// The cost of looking up a session, in skipped events.
 const LOOKUP_COST: usize = 16;
+/// A scan reads every event, so this many bytes of one count as a further skipped event.
+const SKIPPED_BYTES: usize = 256;
 /// How many names or places one query takes.
 const QUERY_ROWS: u32 = if cfg!(test) { 3 } else { 128 };
 /// Sessions with more events than this, together, are read by scanning all events instead of their indexes.
@@ -373,7 +375,7 @@ impl<'r> StoredPageReader<'r> {
             if let Some(name) = name.filter(is_taken) {
                 write(&mut self.writer, name, place, raw);
             }
-            self.writer.charge_skipped(0);
+            self.writer.charge_skipped(raw.len() / SKIPPED_BYTES);
             done = place.arrival;
             !self.writer.is_full()
         })?;

@@ -1,13 +1,12 @@
 //! Presents stored sessions in the terms of the replay buffers, so that `/history` reads both with the same code.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
 use crate::engine::service::CoreId;
 use crate::protocol::owners::Owners;
 use crate::relay::buffer::{Key, Marks, ScanOrder, Stored};
 use crate::relay::event::{Outline, Position};
-use crate::relay::owner::history::SessionSource;
+use crate::relay::owner::history::{RankedSessions, SessionSource};
 use crate::store::history::{
     EventPlace, HistoryDatabase, HistoryError, HistoryResult, NO_PLACEMENT, PlaceOrder, Placement, StoredSession,
 };
@@ -101,7 +100,7 @@ impl<'a> StoredSessions<'a> {
 }
 
 impl SessionSource for StoredSessions<'_> {
-    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> Vec<(u64, Arc<str>)> {
+    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> (RankedSessions, Option<u64>) {
         let mut admits = |name: &str| self.owners.owner_of(name) == self.owner && admits(name);
         self.checked(self.database.latest_sessions(before, self.until_ms, count, &mut admits)).unwrap_or_default()
     }

@@ -30,11 +30,14 @@ pub(crate) enum SessionRanking {
     Arrival,
 }
 
+/// Session names, each with its rank.
+pub(crate) type RankedSessions = Vec<(u64, Arc<str>)>;
+
 /// One owner's sessions, in memory or on disk.
 pub(crate) trait SessionSource {
     /// Returns the rank and name of up to `count` sessions that rank below `before` and that `admits` accepts, highest
-    /// first.
-    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> Vec<(u64, Arc<str>)>;
+    /// first. If the search ends early because of its cost, also returns the rank that it has reached.
+    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> (RankedSessions, Option<u64>);
 
     /// Returns a session's marks, even if its events are gone.
     fn marks(&self, name: &str) -> Option<Marks>;
@@ -51,10 +54,10 @@ pub(crate) trait SessionSource {
 struct BufferedSessions<'a>(&'a Directory, SessionRanking);
 
 impl SessionSource for BufferedSessions<'_> {
-    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> Vec<(u64, Arc<str>)> {
+    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> (RankedSessions, Option<u64>) {
         let next =
             self.0.ranked(self.1 == SessionRanking::Arrival).filter(|(rank, name)| admits(name) && *rank < before);
-        next.take(count).map(|(rank, name)| (rank, Arc::clone(name))).collect()
+        (next.take(count).map(|(rank, name)| (rank, Arc::clone(name))).collect(), None)
     }
 
     fn marks(&self, name: &str) -> Option<Marks> {
@@ -185,8 +188,12 @@ impl HistoryReading<'_> {
     /// Continues a list of sessions. Returns whether it is finished.
     fn sessions(&mut self, listing: &mut SessionListing) -> bool {
         while self.scanned < self.scan_bytes {
-            if listing.queue.is_empty() {
-                self.refill(listing);
+            if listing.queue.is_empty()
+                && let Some(reached) = self.refill(listing)
+            {
+                // The search has taken a page's worth of time.
+                listing.before = if listing.queue.is_empty() { reached } else { listing.before };
+                return false;
             }
             let Some((rank, name)) = listing.queue.last().cloned() else { return true };
             if self.found.items.len() >= self.limit {
@@ -216,13 +223,15 @@ impl HistoryReading<'_> {
         false
     }
 
-    /// Queues the next sessions that the filter admits.
-    fn refill(&mut self, listing: &mut SessionListing) {
-        listing.queue = self.source.ranked(listing.before, QUEUE_SESSIONS, &mut |name| {
+    /// Queues the next sessions that the filter admits. Returns the rank reached, if the search has ended early.
+    fn refill(&mut self, listing: &mut SessionListing) -> Option<u64> {
+        let reached;
+        (listing.queue, reached) = self.source.ranked(listing.before, QUEUE_SESSIONS, &mut |name| {
             self.scanned += 1;
             self.filter.admits_session(name)
         });
         listing.queue.reverse();
+        reached
     }
 
     /// Continues counting a session's matching events. Returns whether all have been examined.

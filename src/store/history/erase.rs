@@ -10,16 +10,38 @@ use super::rows::{HistoryResult, StoredSession};
 
 /// The events that one commit overwrites, which limits the growth of the write-ahead log.
 const STEP_EVENTS: u32 = if cfg!(test) { 3 } else { 512 };
+/// How many failed erasures are remembered.
+const HALF_ERASED_MAX: usize = 16;
 
 impl HistoryDatabase {
     /// Erases a session. Returns whether it had stored events. After an error, part of it may be left.
     pub(crate) fn erase(&mut self, name: &str) -> HistoryResult<bool> {
         let session = self.read(|database| database.session(name))?;
-        if let Some(session) = &session {
-            self.overwrite_events(session)?;
+        if session.is_none() && !self.has_remains {
+            return Ok(false);
         }
+        self.has_remains = true;
+        let is_repeated = self.half_erased.extract_if(.., |other| **other == *name).count() > 0;
+        let had_events = is_repeated || session.as_ref().is_some_and(|session| session.events > 0);
+        let result = self.erase_stored(name, session.as_ref());
+        if result.is_ok() {
+            self.has_remains = false;
+        } else if had_events {
+            self.half_erased.insert(0, name.into());
+            self.half_erased.truncate(HALF_ERASED_MAX);
+        }
+        result.map(|()| had_events)
+    }
+
+    fn erase_stored(&mut self, name: &str, session: Option<&StoredSession>) -> HistoryResult<()> {
+        match session {
+            Some(session) => self.overwrite_events(session)?,
+            // While a backup is reading, a repeated request fails here, before it costs anything.
+            None => self.empty_log()?,
+        }
+        self.free_log();
         self.write(|database| {
-            if let Some(session) = &session {
+            if let Some(session) = session {
                 database.index_session(name)?;
                 database.connection.execute("DELETE FROM place WHERE session = ?1", [session.id.cast_signed()])?;
                 database.connection.execute("DELETE FROM session WHERE id = ?1", [session.id.cast_signed()])?;
@@ -33,13 +55,13 @@ impl HistoryDatabase {
                  DROP TABLE remaining;",
             )?)
         })?;
-        self.empty_log()?;
-        Ok(session.is_some_and(|session| session.events > 0))
+        self.empty_log()
     }
 
     fn overwrite_events(&mut self, session: &StoredSession) -> HistoryResult<()> {
         let mut done = None;
         loop {
+            self.free_log();
             done = self.write(|database| {
                 database.record_loss(session.last_arrival);
                 let places = database.places(session, PlaceOrder::After(done), i64::MAX, STEP_EVENTS)?;

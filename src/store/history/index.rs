@@ -16,6 +16,8 @@ use super::rows::{EventPlace, HistoryResult, IncomingEvent, NO_PLACEMENT, Stored
 
 /// The most events that startup must read again after a crash.
 pub(super) const INDEX_LAG: u64 = if cfg!(test) { 24 } else { 128 << 10 };
+/// Nor does startup read more than this many full segments, however large the events are.
+const SEGMENT_LAG: usize = 4;
 /// A session is indexed at once when it has this many waiting entries, because reads search them one by one.
 const WAITING_MAX: usize = if cfg!(test) { 6 } else { 1024 };
 /// Sessions are indexed early while their names take more bytes than this.
@@ -154,9 +156,12 @@ impl HistoryDatabase {
         self.index_queue.first_key_value().map_or(self.bounds.last, |(queued_at, _)| queued_at - 1)
     }
 
-    /// Returns whether entries have waited for more than `lag` events, or take too much memory.
+    /// Returns whether entries have waited for more than `lag` events or [`SEGMENT_LAG`] segments, or take too much
+    /// memory.
     pub(super) fn must_index(&self, lag: u64) -> bool {
-        self.bounds.last - self.indexed_until() > lag || self.unindexed_name_bytes > NAME_BYTES_MAX
+        let is_far_behind =
+            self.segments.keys().nth_back(SEGMENT_LAG).is_some_and(|first| self.indexed_until() + 1 < *first);
+        is_far_behind || self.bounds.last - self.indexed_until() > lag || self.unindexed_name_bytes > NAME_BYTES_MAX
     }
 
     /// Writes the entries of some of the sessions that have waited longest.

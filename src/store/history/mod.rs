@@ -8,12 +8,14 @@
 //! Invariant: outside a transaction, the fields of [`HistoryDatabase`] agree with the file, unless `is_stale` is set.
 
 mod append;
+mod backup;
 mod erase;
 mod index;
 mod read;
 mod retention;
 mod rows;
 mod schema;
+mod space;
 #[cfg(test)]
 mod tests;
 
@@ -21,11 +23,13 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rusqlite::{Connection, params};
 
 use super::StoreError;
 use super::directory::{self, DataDirectory};
+pub(super) use backup::mark_copy;
 use index::UnindexedSession;
 pub(crate) use read::PlaceOrder;
 pub(crate) use retention::RetentionLimits;
@@ -68,6 +72,10 @@ pub(crate) struct HistoryDatabase {
     unindexed_name_bytes: usize,
     /// A cache of session names by id. `None` stands for an erased session.
     names: RefCell<HashMap<u64, Option<Arc<str>>>>,
+    /// Whether the files may hold remains of deleted sessions.
+    has_remains: bool,
+    /// The latest sessions whose erasure has failed, so that a repeated request reports them as erased.
+    half_erased: Vec<Box<str>>,
     /// Set from a rollback until the fields have been loaded again.
     is_stale: bool,
     /// Whether a commit may not have reached the disk yet.
@@ -105,6 +113,8 @@ impl HistoryDatabase {
             index_queue: BTreeMap::new(),
             unindexed_name_bytes: 0,
             names: RefCell::default(),
+            has_remains: true,
+            half_erased: Vec::new(),
             is_stale: true,
             is_unsynced: false,
             #[cfg(test)]
@@ -229,7 +239,11 @@ impl HistoryDatabase {
 
     /// Writes all commits to the disk, and empties the write-ahead log.
     pub(crate) fn empty_log(&mut self) -> HistoryResult<()> {
-        if self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
+        // Waiting for a reader would hold up every publisher.
+        self.connection.busy_timeout(Duration::ZERO)?;
+        let is_blocked = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
+        self.connection.busy_timeout(schema::BUSY_TIMEOUT)?;
+        if is_blocked? {
             return Err(HistoryError::new("another process, such as a backup, is reading history.db"));
         }
         Ok(())

@@ -15,6 +15,11 @@ const CACHED_NAMES_MAX: usize = 16 << 10;
 const CACHED_NAME_BYTES_MAX: usize = 256;
 /// A list of names ends early once they have this many bytes.
 const LIST_BYTES: usize = 1 << 20;
+/// Examining a session counts as this many bytes, so that a search ends after about 1,000 of them.
+const SESSION_ROW_COST: usize = 1 << 10;
+
+/// Session names, each with its last arrival number.
+type RankedNames = Vec<(u64, Arc<str>)>;
 
 /// The part of a session to read, by the [`EventPlace::key`] of its events.
 #[derive(Debug, Clone, Copy)]
@@ -54,38 +59,39 @@ impl HistoryDatabase {
         Ok(collect_names(statement.query(params![from, count])?)?)
     }
 
-    /// Returns the last arrival number and the name of up to `count` sessions, highest first. They are those below
-    /// `before` whose name `admits` accepts, and that may have an event with a `time` up to `until_ms`.
+    /// Lists up to `count` sessions by their last arrival number, highest first. They are those below `before` whose
+    /// name `admits` accepts, and that may have an event with a `time` up to `until_ms`. If the search ends early
+    /// because of its cost, also returns the number down to which the list is complete.
     pub(crate) fn latest_sessions(
         &self,
         before: u64,
         until_ms: i64,
         count: usize,
         admits: &mut dyn FnMut(&str) -> bool,
-    ) -> HistoryResult<Vec<(u64, Arc<str>)>> {
-        let select = "SELECT last_arrival, name FROM session INDEXED BY session_by_last_arrival \
-                      WHERE last_arrival < ?1 AND last_arrival > ?2 AND earliest_ms <= ?3 ORDER BY last_arrival DESC";
+    ) -> HistoryResult<(RankedNames, Option<u64>)> {
+        let select = "SELECT last_arrival, name, earliest_ms FROM session INDEXED BY session_by_last_arrival \
+                      WHERE last_arrival < ?1 AND last_arrival > ?2 ORDER BY last_arrival DESC";
         let mut statement = self.connection.prepare_cached(select)?;
-        let mut rows = statement.query([clamped(before), self.bounds.removed.cast_signed(), until_ms])?;
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut rows = statement.query([clamped(before), self.bounds.removed.cast_signed()])?;
+        let (mut found, mut bytes, mut reached) = (Vec::new(), 0, None);
         while found.len() < count
-            && bytes < LIST_BYTES
+            && reached.is_none()
             && let Some(row) = rows.next()?
         {
-            let name: Arc<str> = row.get(1)?;
-            if !self.unindexed.contains_key(&name) && admits(&name) {
-                bytes += name.len();
-                found.push((unsigned(row, 0)?, name));
+            let (arrival, name): (u64, Arc<str>) = (unsigned(row, 0)?, row.get(1)?);
+            bytes += name.len() + SESSION_ROW_COST;
+            reached = Some(arrival).filter(|_| bytes >= LIST_BYTES);
+            if row.get::<_, i64>(2)? <= until_ms && !self.unindexed.contains_key(&name) && admits(&name) {
+                found.push((arrival, name));
             }
         }
-        // The list is complete only down to the row at which it ended early.
-        let lowest = found.last().filter(|_| bytes >= LIST_BYTES).map_or(0, |(arrival, _)| *arrival);
-        let open = self.unindexed.values().map(|open| open.session()).filter(|open| open.last_arrival > lowest);
-        let open = open.filter(|open| open.last_arrival < before && open.earliest_ms <= until_ms && admits(&open.name));
-        found.extend(open.map(|open| (open.last_arrival, Arc::clone(&open.name))));
+        let arrivals = reached.unwrap_or(1)..before;
+        let open = self.unindexed.values().map(|open| open.session());
+        let open = open.filter(|open| arrivals.contains(&open.last_arrival) && open.earliest_ms <= until_ms);
+        found.extend(open.filter(|open| admits(&open.name)).map(|open| (open.last_arrival, Arc::clone(&open.name))));
         found.sort_unstable_by_key(|(arrival, _)| Reverse(*arrival));
         found.truncate(count);
-        Ok(found)
+        Ok((found, reached))
     }
 
     /// Returns the next `count` places of a session whose `time` is at most `until_ms`.

@@ -41,7 +41,7 @@ impl RetentionLimits {
         (self.bytes / 16).min(LOG_BYTES_MAX)
     }
 
-    fn segment_bytes(self) -> u64 {
+    pub(super) fn segment_bytes(self) -> u64 {
         (self.bytes / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)
     }
 
@@ -175,7 +175,7 @@ impl HistoryDatabase {
     }
 
     /// Shrinks the file if more than `kept_bytes` are free. Returns whether it did.
-    fn vacuum(&mut self, kept_bytes: u64) -> HistoryResult<bool> {
+    pub(super) fn vacuum(&mut self, kept_bytes: u64) -> HistoryResult<bool> {
         let (before, used) = self.size()?;
         if before - used <= kept_bytes {
             return Ok(false);
@@ -192,8 +192,11 @@ impl HistoryDatabase {
     fn drop_oldest_segment(&mut self) -> HistoryResult<()> {
         let end = self.segments.keys().nth(1).map_or(self.bounds.last, |next| next - 1);
         while self.indexed_until() < end {
+            self.free_log();
             self.write(Self::index_oldest)?;
         }
+        self.free_log();
+        self.has_remains = true;
         self.write(|database| {
             let Some((first, _)) = database.segments.pop_first() else { return Ok(()) };
             // Numbers without an event may follow the segment's last one. A cursor there has missed nothing.
@@ -216,6 +219,8 @@ impl HistoryDatabase {
         if names.is_empty() {
             return Ok(false);
         }
+        self.free_log();
+        self.has_remains = true;
         self.write(|database| names.iter().try_for_each(|name| database.sweep_session(name))).map(|()| true)
     }
 

@@ -10,7 +10,7 @@ use crate::store::StoreError;
 
 pub(super) const PAGE_BYTES: u64 = 8192;
 /// How long a write waits for another process's lock before it fails.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never change a released migration. Add another.
 const MIGRATIONS: &[&str] = &["

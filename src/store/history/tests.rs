@@ -109,7 +109,7 @@ proptest! {
                     assert_eq!(seqs(database, &session, PlaceOrder::Before), expected);
                 }
                 latest.sort_unstable_by(|one, other| other.cmp(one));
-                let mut listed = database.latest_sessions(u64::MAX, i64::MAX, 9, &mut |_| true)?;
+                let mut listed = database.latest_sessions(u64::MAX, i64::MAX, 9, &mut |_| true)?.0;
                 listed.retain(|(arrival, _)| *arrival > database.bounds().removed);
                 assert_eq!(listed, latest);
                 Ok(())
@@ -180,9 +180,40 @@ fn lists_of_long_names_end_early_and_can_be_continued() {
     assert_eq!(database.names(std::ops::Bound::Unbounded, 100).unwrap().len(), 3);
     let mut listed = vec![u64::MAX];
     while listed.len() <= 16 {
-        let part = database.latest_sessions(listed[listed.len() - 1], i64::MAX, 100, &mut |_| true).unwrap();
+        let part = database.latest_sessions(listed[listed.len() - 1], i64::MAX, 100, &mut |_| true).unwrap().0;
         assert!((1..=9).contains(&part.len()));
         listed.extend(part.iter().map(|(arrival, _)| arrival));
     }
     assert_eq!(listed[1..], (1..=16).rev().collect::<Vec<u64>>());
+}
+
+/// `TMPDIR` must be on a file system of about 40 MB, which CI mounts.
+#[test]
+#[ignore = "needs a small file system"]
+fn a_history_that_has_filled_its_disk_still_erases_expires_and_recovers() {
+    let directory = TemporaryDirectory::new();
+    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    let (text, mut seq) = ("x".repeat(50_000), 0);
+    while database.make_room(text.len() as u64).is_ok() {
+        append(&mut database, &format!("s{}", seq % 3), seq, &text, 0).unwrap();
+        seq += 1;
+    }
+    assert!(seq > 100, "only {seq} events fit");
+    assert_eq!(database.erase("s0"), Ok(true));
+    database.enforce_limits(10_000).unwrap();
+    assert_eq!(database.make_room(text.len() as u64), Ok(()));
+    assert_eq!(append(&mut database, "s0", seq, &text, 10_000), Ok(true));
+}
+
+#[test]
+fn an_erasure_that_a_reader_blocks_is_reported_when_it_is_repeated() {
+    let directory = TemporaryDirectory::new();
+    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    append(&mut database, "s", 0, "secret", 0).unwrap();
+    let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
+    reader.execute_batch("BEGIN; SELECT * FROM state").unwrap();
+    assert!(database.erase("s").is_err() && database.erase("s").is_err());
+    drop(reader);
+    assert_eq!([database.erase("s"), database.erase("s")], [Ok(true), Ok(false)]);
+    assert_eq!(memchr::memmem::find(&directory.contents(), b"secret"), None);
 }

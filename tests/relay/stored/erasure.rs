@@ -56,6 +56,29 @@ fn without_history_a_session_is_erased_from_memory_and_from_the_snapshot_files()
 }
 
 #[test]
+fn erasing_leaves_no_text_in_a_restored_backup() {
+    let (directory, copy) = (scratch("history"), scratch("backup"));
+    let relay = start(&directory, 2, &[("AEP_HISTORY_BYTES", "8MiB")]);
+    relay.publish(&(0..900).flat_map(|seq| [leaked(seq), event("other", seq).build()]).collect::<Vec<_>>());
+    program::expect_success(&mut command(&["backup", copy.to_str().unwrap()], &directory));
+    let restored = start(&copy, 2, &[]);
+    assert_eq!(erase(&restored, SESSION).json()["erased"], true);
+    assert!(!is_in_files(&copy, SECRET) && !is_in_files(&copy, "leaky"));
+    assert_eq!(replay(&restored, &[]).len(), 900);
+}
+
+#[test]
+fn a_loaded_snapshot_that_was_not_imported_stays_until_an_erasure() {
+    let snapshots = scratch_directory("snapshot");
+    let path = snapshots.join("snapshot");
+    fs::write(snapshots.join("snapshot.read"), SECRET).unwrap();
+    let relay = start(&scratch("history"), 2, &[("AEP_SNAPSHOT", path.to_str().unwrap())]);
+    assert!(is_in_files(&snapshots, SECRET));
+    erase(&relay, SESSION);
+    wait_until("the loaded snapshot is deleted", || !is_in_files(&snapshots, SECRET));
+}
+
+#[test]
 fn erasing_needs_a_token_and_a_whole_session() {
     erase(&Relay::plain(), "s").expect_refusal(403, "unauthorized");
     let relay = start(&scratch("history"), 2, &[]);
