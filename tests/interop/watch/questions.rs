@@ -129,6 +129,25 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
         page.press("#tidy", "Hide answered");
         wait_for_count(&mut page, ".question", 0);
     }
+
+    // When the last card of a scrolled list closes, the cards above it slide under the pointer.
+    page.resize(1280, 800);
+    for id in ["a", "b", "c", "d", "e"] {
+        agent.emit("attention.requested", ("id", id), permission(id));
+    }
+    wait_for_enabled(&mut page, 10);
+    page.evaluate("document.querySelector('#questions .question:last-child button').focus()");
+    wait_for_count(&mut page, ".moving", 0);
+    page.evaluate(
+        "new MutationObserver((_, observer) => {
+           window.guarded = document.querySelectorAll('#questions .moving').length;
+           observer.disconnect();
+         }).observe(document.querySelector('#answered'), { childList: true })",
+    );
+    agent.emit("attention.resolved", ("subject", "e"), json!({}));
+    wait_for_enabled(&mut page, 8);
+    assert_eq!(page.evaluate("guarded"), 4);
+    assert_eq!(page.evaluate("document.activeElement.matches('#questions .question:last-child')"), true);
     schemas::assert_valid(&agent.received);
     assert_eq!(page.complaints(), Vec::<String>::new());
 }

@@ -31,6 +31,8 @@ class Inbox {
   linked;
   /** The place and state of each card at the last drawing. @type {WeakMap<QuestionCard, {top: number, isDisabled: boolean, timer: number}>} */
   places = new WeakMap();
+  /** The summed offsets and heights of `SCROLLERS` at the last drawing. */
+  scroll = { top: 0, height: 0 };
 
   /** @param {Follower} follower @param {Roster} roster */
   constructor(follower, roster) {
@@ -116,7 +118,8 @@ class Inbox {
   }
 
   draw() {
-    const focused = [...this.open.values()].find(({ element }) => element.contains(document.activeElement));
+    const before = [...this.open.values()];
+    const focused = before.find(({ element }) => element.contains(document.activeElement));
     const total = this.select();
     const open = [...this.open.values()].filter((card) => card.isFilled);
     for (const card of [...open, ...this.closed]) card.update(this.follower.sessions.byName.get(card.question.session));
@@ -131,23 +134,35 @@ class Inbox {
     arrange($("questions"), open.map(({ element }) => element));
     arrange($("answered"), this.closed.map(({ element }) => element));
     // The focus goes to the next card and not to its button, so that a repeated key press answers nothing.
-    if (focused?.question.closed) (open[0] ?? focused).element.focus();
+    if (focused?.question.closed) {
+      const next = before.slice(before.indexOf(focused)).find((card) => open.includes(card));
+      (next ?? open.at(-1) ?? focused).element.focus();
+    }
     if (isArrival) {
       for (const box of document.querySelectorAll(SCROLLERS)) box.scrollTop = 0;
       linked.element.focus({ preventScroll: true });
     }
     for (const card of open) card.updateStatus();
-    this.guardClicks(open);
+    this.guardClicks(open, isArrival || before.some(({ question }) => !this.open.has(question)));
   }
 
-  /** Keeps a click that was meant for something else from landing on a button that has just taken its place. @param {QuestionCard[]} open */
-  guardClicks(open) {
-    const scrolled = [...document.querySelectorAll(SCROLLERS)].reduce((sum, box) => sum + box.scrollTop, 0);
+  /**
+   * Keeps a click that was meant for something else from landing on a button that has just taken its place.
+   * @param {QuestionCard[]} open
+   * @param {boolean} isUpset Whether a card has left or the focus has moved, which can scroll any card under the pointer.
+   */
+  guardClicks(open, isUpset) {
+    const boxes = [...document.querySelectorAll(SCROLLERS)];
+    const sum = (/** @type {"scrollTop" | "scrollHeight"} */ name) => boxes.reduce((total, box) => total + box[name], 0);
+    const [scrolled, height] = [sum("scrollTop"), sum("scrollHeight")];
+    // The browser scrolls by itself when the content gets shorter. The user's own scrolling needs no guard.
+    const isShifted = isUpset || (scrolled !== this.scroll.top && height !== this.scroll.height);
+    this.scroll = { top: scrolled, height };
     for (const card of open) {
       const { element, controls } = card;
       const place = { top: element.getBoundingClientRect().top + scrolled, isDisabled: controls.disabled };
       const before = this.places.get(card);
-      if (before?.isDisabled === place.isDisabled && Math.abs(before.top - place.top) < 2) continue;
+      if (!isShifted && before?.isDisabled === place.isDisabled && Math.abs(before.top - place.top) < 2) continue;
       clearTimeout(before?.timer);
       element.classList.add("moving");
       this.places.set(card, { ...place, timer: setTimeout(() => element.classList.remove("moving"), SETTLE_MS) });
