@@ -63,14 +63,19 @@ impl EventBacklog {
         let started = Instant::now();
         while !self.events()?.is_empty() {
             let Err(error) = self.send(link, DEFAULT_TIMEOUT.max(timeout), None) else { continue };
-            let is_temporary = error.downcast_ref().is_some_and(|error: &LinkError| match error {
-                LinkError::Failed(_) => true,
-                LinkError::Refused(refusal) => refusal.is_temporary(),
-            });
-            if !is_temporary || started.elapsed() > RETRY_TIME {
+            if !error.downcast_ref().is_some_and(is_temporary) {
                 return Err(error);
             }
-            thread::sleep(RETRY_INTERVAL);
+            // Unlike another attempt, this request reads no file and leaves no events in a frozen relay's queue.
+            loop {
+                if started.elapsed() > RETRY_TIME {
+                    return Err(error);
+                }
+                thread::sleep(RETRY_INTERVAL);
+                if !self.path.exists() || !link.get("/healthz").is_err_and(|error| is_temporary(&error)) {
+                    break;
+                }
+            }
         }
         Ok(())
     }
@@ -113,6 +118,13 @@ impl BacklogSender<'_> {
             events = rest;
         }
         Ok(())
+    }
+}
+
+fn is_temporary(error: &LinkError) -> bool {
+    match error {
+        LinkError::Failed(_) => true,
+        LinkError::Refused(refusal) => refusal.is_temporary(),
     }
 }
 
