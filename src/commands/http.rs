@@ -88,6 +88,21 @@ impl HttpClient {
         self.run(head.header("content-type", media_type).header("aep-version", "0.1").body(body), request.read_timeout)
     }
 
+    /// Posts JSON to a server that is not a relay. `timeout` limits the whole request.
+    #[cfg(feature = "client")]
+    pub(super) fn post_json(
+        &self,
+        target: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+        timeout: Duration,
+    ) -> Result<Response<Body>, HttpSendError> {
+        let head = Request::post(self.url.join(target)).header("content-type", "application/json");
+        let request = headers.iter().fold(head, |head, (name, value)| head.header(*name, *value)).body(body);
+        let request = self.agent.configure_request(request.map_err(HttpSendError::Invalid)?);
+        self.agent.run(request.timeout_global(Some(timeout)).build()).map_err(HttpSendError::Transport)
+    }
+
     fn run(
         &self,
         request: http::Result<Request<impl AsSendBody>>,

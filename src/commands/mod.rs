@@ -55,6 +55,8 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         Subcommand::Hook(ref command) => client::hook::run(command, config),
         #[cfg(feature = "client")]
         Subcommand::Erase(ref command) => client::erase::run(command, config, &mut io::stdout()),
+        #[cfg(feature = "client")]
+        Subcommand::Notify(ref command) => client::notify::run(command, config),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
         Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
     }

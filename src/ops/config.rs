@@ -48,6 +48,8 @@ pub(crate) use command::erase::EraseCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;
+#[cfg(feature = "client")]
+pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
 pub use database::DatabaseUrl;
 pub use dead_letters::DeadLetterCommand;
 pub(crate) use embedded::EmbeddedSettings;

@@ -3,6 +3,7 @@
 //! Codex runs only in a network namespace that has nothing but loopback, with an empty environment and a temporary
 //! home directory. `AEP_CODEX` names the program.
 
+mod notify;
 mod sign_on;
 mod team;
 

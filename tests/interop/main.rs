@@ -33,6 +33,8 @@ mod hang;
 mod hooks;
 #[cfg(feature = "client")]
 mod namespace;
+#[cfg(feature = "client")]
+mod notify;
 mod port;
 mod promtool;
 #[cfg(feature = "client")]

@@ -123,6 +123,8 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "store/postgres/tls.rs",
             "commands/client/hook/",
             "commands/client/link.rs",
+            "commands/client/notify/destination.rs",
+            "commands/client/notify/state.rs",
             "commands/client/publish",
             "commands/client/tail/positions.rs",
         ],

@@ -1,5 +1,5 @@
-//! The client commands (`tail`, `pub`, `send`, `roster`, `check`, `erase` and `hook`) and the simulated agents of
-//! `demo`.
+//! The client commands (`tail`, `pub`, `send`, `roster`, `check`, `erase`, `hook` and `notify`) and the simulated
+//! agents of `demo`.
 //!
 //! They use only the wire protocol in `docs/protocol-activity.md`, so they work with any AEP relay. `link.rs` and
 //! `socket.rs` connect over HTTP and WebSocket. `stream.rs`, `feed/` and `attributes.rs` parse what arrives, and
@@ -18,6 +18,7 @@ mod feed;
 pub(super) mod hook;
 pub(super) mod interrupt;
 pub(super) mod link;
+pub(super) mod notify;
 mod publish;
 mod roster;
 mod send;

@@ -6,6 +6,8 @@ pub(super) mod erase;
 #[cfg(feature = "client")]
 pub(super) mod hook;
 pub(super) mod jwt;
+#[cfg(feature = "client")]
+pub(super) mod notify;
 pub(super) mod scope;
 #[cfg(feature = "client")]
 pub(super) mod target;

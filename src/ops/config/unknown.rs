@@ -28,6 +28,8 @@ impl UnknownVariables {
             "AEP_SESSION_DATABASE_URL",
             "AEP_URL",
             "AEP_ADMIN_URL",
+            "AEP_NOTIFY_TO",
+            "AEP_NOTIFY_SECRET",
         ];
         settings.extend(others.into_iter().chain(["AEP_BUILD", "AEP_COMMIT"]).map(str::to_owned));
         let mut unknown = Self::default();

@@ -9,9 +9,9 @@
 mod catch_up;
 mod follower;
 mod latest;
-mod positions;
-mod recent;
-mod subscription;
+pub(super) mod positions;
+pub(super) mod recent;
+pub(super) mod subscription;
 
 use std::error::Error;
 use std::io::Write;

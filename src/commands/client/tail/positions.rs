@@ -49,7 +49,7 @@ struct SavedCursor {
 }
 
 /// Returns the name under which a session is remembered.
-pub(super) fn session_key(session: &str) -> Cow<'_, str> {
+pub(in crate::commands::client) fn session_key(session: &str) -> Cow<'_, str> {
     if session.len() <= NAME_BYTES_MAX {
         return session.into();
     }

@@ -8,7 +8,7 @@ const EVENTS_MAX: usize = 1 << 18;
 
 /// The last [`EVENTS_MAX`] events, as randomly keyed hashes of source and id.
 #[derive(Debug, Default)]
-pub(super) struct RecentEvents {
+pub(in crate::commands::client) struct RecentEvents {
     hasher: RandomState,
     seen: HashSet<u64>,
     order: VecDeque<u64>,
@@ -16,7 +16,7 @@ pub(super) struct RecentEvents {
 
 impl RecentEvents {
     /// Records an event, and returns whether it was unknown.
-    pub(super) fn is_new(&mut self, source: &str, id: &str) -> bool {
+    pub(in crate::commands::client) fn is_new(&mut self, source: &str, id: &str) -> bool {
         let hash = self.hasher.hash_one((source, id));
         if !self.seen.insert(hash) {
             return false;

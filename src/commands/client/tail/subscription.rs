@@ -15,16 +15,16 @@ use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 pub(super) const FROM_BYTES_MAX: usize = 6 << 10;
 
 /// The events that `tail` asks a relay for.
-pub(super) struct TailSubscription<'a> {
-    pub(super) link: &'a RelayLink,
+pub(in crate::commands::client) struct TailSubscription<'a> {
+    pub(in crate::commands::client) link: &'a RelayLink,
     /// A JSON object.
-    pub(super) filter: String,
+    pub(in crate::commands::client) filter: String,
     capture: Option<&'a str>,
     pub(super) ws: bool,
 }
 
 impl<'a> TailSubscription<'a> {
-    pub(super) fn new(link: &'a RelayLink, args: &'a TailWish) -> Result<Self, Box<dyn Error>> {
+    pub(in crate::commands::client) fn new(link: &'a RelayLink, args: &'a TailWish) -> Result<Self, Box<dyn Error>> {
         Ok(Self { link, filter: filter(args)?, capture: args.capture.as_deref(), ws: args.ws })
     }
 
@@ -42,7 +42,7 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Returns whether the relay advertises cursors, which come with `/history`.
-    pub(super) fn offers_cursors(&self) -> Result<bool, LinkError> {
+    pub(in crate::commands::client) fn offers_cursors(&self) -> Result<bool, LinkError> {
         let document = match self.link.get("/.well-known/aep") {
             // A proxy may forward the event endpoints but not this one.
             Err(LinkError::Refused(refusal)) if !refusal.is_temporary() && refusal.status != 401 => return Ok(false),
@@ -80,7 +80,11 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Opens a feed at `now`, `start` or a cursor, and returns it with the cursor at which it opened.
-    pub(super) fn open_at(&self, cursor: &str, is_live: bool) -> Result<(Feed, String), LinkError> {
+    pub(in crate::commands::client) fn open_at(
+        &self,
+        cursor: &str,
+        is_live: bool,
+    ) -> Result<(Feed, String), LinkError> {
         let mut feed = if self.ws && is_live {
             self.socket(Some(("cursor", &String::from_utf8_lossy(&quoted(cursor)))))?
         } else {

@@ -12,6 +12,8 @@ use clap::{ArgMatches, Command};
 use super::erase::{self, EraseCommand};
 #[cfg(feature = "client")]
 use super::hook::{self, HookCommand};
+#[cfg(feature = "client")]
+use super::notify::{self, NotifyCommand};
 use super::scope::SettingScope;
 #[cfg(feature = "client")]
 use crate::ops::config::setting::{ConfigError, Settings, Source};
@@ -25,6 +27,8 @@ pub(crate) enum Subcommand {
     Hook(HookCommand),
     #[cfg(feature = "client")]
     Erase(EraseCommand),
+    #[cfg(feature = "client")]
+    Notify(NotifyCommand),
     CopySessions,
     Migrate,
 }
@@ -36,6 +40,7 @@ impl Subcommand {
         match self {
             Self::Hook(command) => Some(&mut command.url),
             Self::Erase(command) => Some(&mut command.url),
+            Self::Notify(command) => Some(&mut command.url),
             Self::CopySessions | Self::Migrate => None,
         }
     }
@@ -69,6 +74,8 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
         #[cfg(feature = "client")]
         (hook::command(), SettingScope::Client),
         #[cfg(feature = "client")]
+        (notify::command(), SettingScope::Client),
+        #[cfg(feature = "client")]
         (erase::command(), SettingScope::Client),
         (copy_sessions(), SettingScope::CopySessions),
         (migrate(), SettingScope::Migrate),
@@ -101,6 +108,8 @@ impl CommandArguments {
             Some(("hook", given)) => Self { command: HookCommand::read(given).map(Subcommand::Hook), ..none },
             #[cfg(feature = "client")]
             Some(("erase", given)) => Self { command: EraseCommand::read(given).map(Subcommand::Erase), ..none },
+            #[cfg(feature = "client")]
+            Some(("notify", given)) => Self { command: NotifyCommand::read(given).map(Subcommand::Notify), ..none },
             #[cfg(feature = "client")]
             Some(("tail", given)) => {
                 Self { last: given.get_one("last").copied(), no_follow: given.get_flag("no-follow"), ..none }

@@ -1,0 +1,278 @@
+//! Tracks the open questions and the ended runs that are still to be reported.
+//!
+//! A question opens and closes as on the watch page (`src/gateway/page/script/questions.js`). A reported question stays
+//! listed while it is open, so that its move to the terminal is not reported as a new question.
+
+use std::collections::HashMap;
+
+use super::alert::{Alert, AlertKind, attribute, excludes_relay, milliseconds, parse_time_ms, shown_name};
+use crate::commands::client::attributes::{EventAttributes, attribute_text};
+use crate::commands::client::notice;
+use crate::commands::client::tail::positions::session_key;
+use crate::ops::config::NotifyCommand;
+
+/// Maximum number of alerts. Above it, one is dropped: a reported question, else an ended run, else the oldest.
+const ALERTS_MAX: usize = 1000;
+/// Maximum bytes of all alerts, with the same effect.
+const ALERT_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of session names. At the limit, the older half is forgotten, and those sessions appear by id.
+const NAMES_MAX: usize = 10_000;
+
+/// These agents ask in their terminal after a question's timeout, even if the event does not say so.
+const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];
+
+/// How current the agenda is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FeedPhase {
+    /// Any question may have been answered, so only ended runs are reported.
+    Disconnected,
+    /// Missed events are arriving, and nothing is reported until the last one.
+    Replaying,
+    Live,
+}
+
+pub(super) struct Agenda {
+    command: NotifyCommand,
+    alerts: Vec<Alert>,
+    /// Each session's name, and the value of `named` when it was learnt.
+    names: HashMap<String, (String, usize)>,
+    named: usize,
+    phase: FeedPhase,
+    is_changed: bool,
+    /// How many unreported alerts were dropped at the limit since the last notice.
+    dropped: u64,
+}
+
+impl Agenda {
+    pub(super) fn new(command: &NotifyCommand, alerts: Vec<Alert>) -> Self {
+        let (command, names) = (command.clone(), HashMap::new());
+        Self { command, alerts, names, named: 0, phase: FeedPhase::Replaying, is_changed: false, dropped: 0 }
+    }
+
+    pub(super) fn alerts(&self) -> &[Alert] {
+        &self.alerts
+    }
+
+    pub(super) fn set_phase(&mut self, phase: FeedPhase) {
+        self.phase = phase;
+    }
+
+    /// Returns whether the alerts have changed since the last call.
+    pub(super) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_changed)
+    }
+
+    pub(super) fn apply(&mut self, text: &str, now_ms: u64) {
+        let attrs = EventAttributes::read(text);
+        self.close_questions(text, &attrs);
+        let kind = match &*attrs.kind {
+            "session.started" => return self.learn_name(&attrs),
+            "attention.requested" if excludes_relay(attrs.data) => AlertKind::InTerminal,
+            "attention.requested" => AlertKind::Question,
+            "run.failed" => AlertKind::RunFailed,
+            "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
+            _ => return,
+        };
+        // A live event is new, whatever the agent's clock says.
+        let stated = parse_time_ms(&attrs.time).filter(|_| self.phase != FeedPhase::Live);
+        let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
+        let alert = Alert::read(text, kind, name, stated.map_or(now_ms, |time| time.min(now_ms)), &self.command);
+        // Claude Code announces the terminal prompt that follows a timeout. That is the same question.
+        let is_announcement = kind == AlertKind::InTerminal && attribute(text, "subject").is_empty();
+        let is_continued = |known: &&mut Alert| known.kind == AlertKind::HandedOver && known.session == alert.session;
+        if let Some(known) = self.alerts.iter_mut().rfind(is_continued).filter(|_| is_announcement) {
+            (known.kind, known.id, self.is_changed) = (kind, alert.id, true);
+        } else if !self.is_old(&alert, now_ms) && !self.alerts.iter().any(|known| known.key == alert.key) {
+            self.add(alert);
+        }
+    }
+
+    fn add(&mut self, alert: Alert) {
+        self.alerts.push(alert);
+        self.is_changed = true;
+        while self.alerts.len() > ALERTS_MAX || self.alerts.iter().map(Alert::bytes).sum::<usize>() > ALERT_BYTES_MAX {
+            let reported = self.alerts.iter().position(|alert| alert.is_reported);
+            let index = reported.or_else(|| self.alerts.iter().position(|alert| !alert.kind.is_question()));
+            self.dropped += u64::from(!self.alerts.remove(index.unwrap_or(0)).is_reported);
+        }
+    }
+
+    /// Removes the questions that an event ends, and updates those that it moves to the terminal.
+    fn close_questions(&mut self, text: &str, attrs: &EventAttributes<'_>) {
+        let is_affected = |alert: &Alert| alert.kind.is_question() && alert.session == attrs.session;
+        if !self.alerts.iter().any(is_affected) {
+            return;
+        }
+        let (kind, run, subject) = (&*attrs.kind, attribute(text, "run"), attribute(text, "subject"));
+        let epoch = attrs.position.map_or(0, |position| position.epoch);
+        let hands_over = kind != "attention.answered"
+            && (excludes_relay(attrs.data)
+                || (kind == "attention.timeout" && TERMINAL_AGENTS.contains(&&*attrs.agent)));
+        let differ = |one: &str, other: &str| !one.is_empty() && !other.is_empty() && one != other;
+        let (count, mut has_moved) = (self.alerts.len(), false);
+        self.alerts.retain_mut(|alert| match kind {
+            _ if !is_affected(alert) || epoch < alert.epoch => true,
+            _ if epoch > alert.epoch => false,
+            "session.ended" => false,
+            "run.finished" | "run.failed" | "run.cancelled" => alert.run != run,
+            "attention.answered" | "attention.resolved" | "attention.timeout" => {
+                let is_named = alert.id == subject || alert.id == attrs.cause;
+                if is_named && hands_over {
+                    alert.kind = AlertKind::HandedOver;
+                    (alert.expires_ms, alert.needs_hold, has_moved) = (None, false, true);
+                }
+                !is_named || hands_over
+            }
+            // Subagents and parallel calls continue while one call waits.
+            _ if alert.kind != AlertKind::HandedOver || differ(&run, &alert.run) => true,
+            "tool.requested" | "run.started" | "delegation.subagent.stopped" => false,
+            _ => !kind.starts_with("tool.") || differ(&attrs.cause, &alert.call),
+        });
+        self.is_changed |= has_moved || self.alerts.len() != count;
+    }
+
+    /// Records a session's label, or else the last part of its working directory.
+    fn learn_name(&mut self, attrs: &EventAttributes<'_>) {
+        let member = |name| attrs.data?.member(name).map(attribute_text).filter(|text| !text.is_empty());
+        let directory = || Some(shown_name(member("cwd")?.rsplit('/').find(|part| !part.is_empty())?));
+        let Some(name) = member("label").map(|label| shown_name(&label)).or_else(directory) else { return };
+        if self.names.len() >= NAMES_MAX {
+            let oldest = self.named - NAMES_MAX / 2;
+            self.names.retain(|_, (_, named)| *named > oldest);
+        }
+        self.named += 1;
+        self.names.insert(session_key(&attrs.session).into_owned(), (name, self.named));
+    }
+
+    fn is_old(&self, alert: &Alert, now_ms: u64) -> bool {
+        now_ms.saturating_sub(alert.began_ms) > milliseconds(self.command.max_age)
+    }
+
+    /// Drops the alerts that are older than `--max-age`, and logs every alert that was dropped unreported.
+    pub(super) fn drop_old(&mut self, now_ms: u64) {
+        let mut alerts = std::mem::take(&mut self.alerts);
+        let old = alerts.extract_if(.., |alert| self.is_old(alert, now_ms));
+        let unsent = old.filter(|alert| !alert.is_reported && !alert.is_expired(now_ms)).count();
+        self.alerts = alerts;
+        if unsent > 0 {
+            notice(&format!("dropped {unsent} unsent notifications that are older than --max-age"));
+        }
+        if self.dropped > 0 {
+            let count = std::mem::take(&mut self.dropped);
+            notice(&format!("dropped {count} unsent notifications, because too many were waiting"));
+        }
+    }
+
+    /// Returns the alerts that may be reported once they are due.
+    pub(super) fn unreported(&self, now_ms: u64) -> impl Iterator<Item = &Alert> {
+        self.alerts.iter().filter(move |alert| {
+            let is_current = match self.phase {
+                FeedPhase::Disconnected => !alert.kind.is_question(),
+                FeedPhase::Replaying => false,
+                FeedPhase::Live => true,
+            };
+            is_current && !alert.is_reported && !alert.is_expired(now_ms)
+        })
+    }
+
+    pub(super) fn mark_reported(&mut self, reported: &[Alert]) {
+        for alert in &mut self.alerts {
+            if reported.iter().any(|sent| sent.key == alert.key) {
+                (alert.is_reported, alert.event) = (true, String::new());
+            }
+        }
+        self.alerts.retain(|alert| alert.kind.is_question() || !alert.is_reported);
+    }
+
+    /// Returns the session and id of each new question that asks for a hold and will be reported before it expires.
+    pub(super) fn take_holds(&mut self, now_ms: u64) -> Vec<(String, String)> {
+        let mut holds = Vec::new();
+        for alert in self.alerts.iter_mut().filter(|_| self.phase == FeedPhase::Live) {
+            if std::mem::take(&mut alert.needs_hold) && !alert.is_expired(alert.due_ms.max(now_ms)) {
+                holds.push((alert.session.clone(), alert.id.clone()));
+            }
+        }
+        holds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::ops::config::NotifyFormat;
+    use crate::ops::relay_url::RelayUrl;
+
+    /// 2026-01-01T00:00:00Z.
+    const NOW: u64 = 1_767_225_600_000;
+    const ASK: &str = r#""type":"attention.requested","id":"q","run":"r","cause":"call""#;
+    const TIMEOUT: &str = r#""type":"attention.timeout","id":"t","subject":"q","data":{"respond_via":["oob"]}"#;
+
+    fn agenda(phase: FeedPhase, events: &[&str]) -> Agenda {
+        let command = NotifyCommand {
+            url: RelayUrl::parse("").unwrap(),
+            to: None,
+            secret: None,
+            format: NotifyFormat::Ntfy,
+            link: None,
+            after: Duration::from_secs(5),
+            max_age: Duration::from_secs(3600),
+            reports_finished: false,
+            having: Vec::new(),
+            filter: None,
+            capture: "metadata".to_owned(),
+            state: None,
+        };
+        let mut agenda = Agenda::new(&command, Vec::new());
+        agenda.set_phase(phase);
+        events.iter().for_each(|members| agenda.apply(&format!(r#"{{"session":"s","seq":1,{members}}}"#), NOW));
+        agenda
+    }
+
+    fn due(agenda: &Agenda) -> Vec<AlertKind> {
+        agenda.unreported(NOW + 5000).map(|alert| alert.kind).collect()
+    }
+
+    #[test]
+    fn a_question_is_reported_only_while_its_agent_waits() {
+        use AlertKind::{HandedOver, InTerminal, Question};
+        let announced = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
+        let cases: [(&[&str], &[AlertKind]); 11] = [
+            (&[ASK, ASK], &[Question]),
+            (&[ASK, r#""type":"attention.answered","subject":"q""#], &[]),
+            (&[ASK, r#""type":"attention.resolved","subject":"other""#], &[Question]),
+            (&[ASK, r#""type":"attention.timeout","cause":"q""#], &[]),
+            (&[ASK, r#""type":"run.finished","run":"r""#], &[]),
+            (&[ASK, r#""type":"run.cancelled","run":"other""#], &[Question]),
+            (&[ASK, r#""type":"session.ended""#], &[]),
+            (&[ASK, r#""type":"tool.requested","epoch":1"#], &[]),
+            (&[ASK, TIMEOUT, r#""type":"tool.completed","cause":"other""#], &[HandedOver]),
+            (&[ASK, TIMEOUT, r#""type":"tool.completed","cause":"call""#], &[]),
+            (&[ASK, TIMEOUT, announced], &[InTerminal]),
+        ];
+        for (events, expected) in cases {
+            assert_eq!(due(&agenda(FeedPhase::Live, events)), expected, "{events:?}");
+        }
+    }
+
+    #[test]
+    fn replayed_events_count_from_their_own_time_and_live_ones_from_now() {
+        let old = r#""type":"run.failed","id":"a","time":"2026-01-01T00:30:00+02:00""#;
+        let recent = r#""type":"run.failed","id":"b","time":"2025-12-31T22:30:00-01:00""#;
+        let expired = format!(r#"{ASK},"time":"2025-12-31T23:50:00Z","data":{{"expires_at":"2025-12-31T23:51:00Z"}}"#);
+        let mut replayed = agenda(FeedPhase::Replaying, &[old, recent, &expired]);
+        assert!(due(&replayed).is_empty());
+        replayed.set_phase(FeedPhase::Live);
+        assert_eq!(due(&replayed), [AlertKind::RunFailed]);
+        assert_eq!(due(&agenda(FeedPhase::Live, &[old, recent, &expired])).len(), 3);
+    }
+
+    #[test]
+    fn a_flood_of_failures_does_not_evict_a_question() {
+        let failures: Vec<String> = (0..ALERTS_MAX).map(|id| format!(r#""type":"run.failed","id":"{id}""#)).collect();
+        let events: Vec<&str> = [ASK].into_iter().chain(failures.iter().map(String::as_str)).collect();
+        let agenda = agenda(FeedPhase::Live, &events);
+        assert_eq!((agenda.alerts.len(), agenda.dropped, agenda.alerts[0].kind), (ALERTS_MAX, 1, AlertKind::Question));
+    }
+}

@@ -1,0 +1,168 @@
+//! One question or ended run that `notify` reports.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::commands::client::attributes::{EventAttributes, attribute_text};
+use crate::commands::terminal::printable;
+use crate::ops::config::{NotifyCommand, NotifyFormat};
+use crate::wire::json::{Kind, Value, value_at};
+
+/// Maximum bytes of an agent's or a session's name in a message. A longer name is truncated.
+const NAME_BYTES_MAX: usize = 80;
+/// Maximum bytes of a prompt, error or summary in a message. Longer text is truncated.
+const DETAIL_BYTES_MAX: usize = 400;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum AlertKind {
+    /// A question that can be answered through the relay.
+    Question,
+    /// A question that can be answered only in the agent's terminal.
+    InTerminal,
+    /// A question that has moved to the terminal. No event closes it; the agent just continues.
+    HandedOver,
+    RunFailed,
+    RunFinished,
+}
+
+impl AlertKind {
+    pub(super) const fn is_question(self) -> bool {
+        !matches!(self, Self::RunFailed | Self::RunFinished)
+    }
+}
+
+/// An entry of the agenda and of the state file. Times are milliseconds since the Unix epoch, on this machine's clock.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Alert {
+    /// The event's [`event_key`].
+    pub(super) key: String,
+    pub(super) kind: AlertKind,
+    /// The id of the event that the link opens.
+    pub(super) id: String,
+    pub(super) session: String,
+    pub(super) run: String,
+    /// The id of the tool call that a question is about.
+    pub(super) call: String,
+    pub(super) epoch: u64,
+    /// The agent and the session, ready to be shown.
+    pub(super) who: String,
+    /// The prompt, error or summary, ready to be shown. Empty unless `--capture` allows it.
+    pub(super) detail: String,
+    /// The event, for the `json` format only.
+    pub(super) event: String,
+    pub(super) began_ms: u64,
+    pub(super) due_ms: u64,
+    pub(super) expires_ms: Option<u64>,
+    pub(super) needs_hold: bool,
+    pub(super) is_reported: bool,
+}
+
+impl Alert {
+    /// Describes an event that happened at `began_ms`. `name` is its session's name, if that is known.
+    pub(super) fn read(
+        text: &str,
+        kind: AlertKind,
+        name: Option<&str>,
+        began_ms: u64,
+        command: &NotifyCommand,
+    ) -> Self {
+        let attrs = EventAttributes::read(text);
+        let member = |name| attrs.data.and_then(|data| data.member(name));
+        let detail = match kind {
+            _ if command.capture == "metadata" => None,
+            AlertKind::RunFailed => member("error").and_then(|error| error.member("message")).or(member("reason")),
+            AlertKind::RunFinished => member("summary"),
+            _ => member("prompt"),
+        };
+        // The time left is taken from the event alone, because the agent's clock may differ from this machine's.
+        let expiry = member("expires_at").and_then(|time| parse_time_ms(&time.string()?));
+        let expires_ms = expiry.map(|expiry| {
+            parse_time_ms(&attrs.time).map_or(expiry, |time| began_ms.saturating_add(expiry.saturating_sub(time)))
+        });
+        let session = name.map_or_else(|| shown_name(&attrs.session), str::to_owned);
+        Self {
+            key: event_key(text),
+            kind,
+            id: attrs.id.to_string(),
+            session: attrs.session.to_string(),
+            run: attribute(text, "run"),
+            call: attrs.cause.to_string(),
+            epoch: attrs.position.map_or(0, |position| position.epoch),
+            who: format!("{} in {session}", shown_name(&attrs.agent)),
+            detail: detail.map(|detail| shown(&attribute_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
+            event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
+            began_ms,
+            due_ms: began_ms + if kind.is_question() { milliseconds(command.after) } else { 0 },
+            expires_ms: expires_ms.filter(|_| kind.is_question()),
+            needs_hold: kind == AlertKind::Question && member("needs_hold").is_some_and(|hold| hold.kind == Kind::True),
+            is_reported: false,
+        }
+    }
+
+    pub(super) fn is_expired(&self, now_ms: u64) -> bool {
+        self.expires_ms.is_some_and(|expiry| expiry <= now_ms)
+    }
+
+    /// Returns the bytes of the fields whose length an agent controls.
+    pub(super) fn bytes(&self) -> usize {
+        [&self.id, &self.session, &self.run, &self.call, &self.event].into_iter().map(String::len).sum()
+    }
+}
+
+/// Identifies an event by a hash of its source and id. The key is also the `webhook-id`, so it has no agent's text.
+pub(super) fn event_key(text: &str) -> String {
+    let EventAttributes { source, id, .. } = EventAttributes::read(text);
+    let hash = Sha256::digest(format!("{}:{source}{id}", source.len()));
+    hash.iter().take(16).fold("msg_".to_owned(), |key, byte| key + &format!("{byte:02x}"))
+}
+
+/// Returns an event's string attribute, or "" if it has none.
+pub(super) fn attribute(text: &str, name: &str) -> String {
+    let value = value_at(text.trim_start(), 0).and_then(|event| event.member(name));
+    value.map(attribute_text).unwrap_or_default().into_owned()
+}
+
+/// Returns whether a payload says that the question cannot be answered through the relay.
+pub(super) fn excludes_relay(data: Option<Value<'_>>) -> bool {
+    let channels = data.and_then(|data| data.member("respond_via")).filter(|channels| channels.kind == Kind::Array);
+    channels.is_some_and(|channels| !channels.elements().any(|channel| attribute_text(channel) == "control"))
+}
+
+pub(super) fn shown_name(name: &str) -> String {
+    shown(name, NAME_BYTES_MAX)
+}
+
+/// Returns `text` on one line, with invisible characters escaped, and truncated after `bytes_max` bytes.
+fn shown(text: &str, bytes_max: usize) -> String {
+    let start = &text[..text.floor_char_boundary(bytes_max)];
+    let line = printable(&start.replace('\n', " ↵ ")).into_owned();
+    let end = line.floor_char_boundary(bytes_max);
+    if start.len() == text.len() && end == line.len() { line } else { format!("{}…", &line[..end]) }
+}
+
+/// Parses an RFC 3339 time with any offset.
+pub(super) fn parse_time_ms(text: &str) -> Option<u64> {
+    let text = text.to_ascii_uppercase();
+    let (local, offset_minutes) = match text.strip_suffix('Z') {
+        Some(local) => (local, 0),
+        None => {
+            let (local, offset) = text.split_at_checked(text.len().checked_sub(6)?)?;
+            let (hours, minutes) = offset.strip_prefix(['+', '-'])?.split_once(':')?;
+            let minutes = hours.parse::<i64>().ok()? * 60 + minutes.parse::<i64>().ok()?;
+            (local, if offset.starts_with('-') { -minutes } else { minutes })
+        }
+    };
+    let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    milliseconds(local).checked_add_signed(-offset_minutes * 60_000)
+}
+
+pub(super) fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, milliseconds)
+}
+
+pub(super) fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,227 @@
+//! Posts to the destination of `notify`, signs webhooks, and decides when to retry.
+//!
+//! The URL is a secret, and a response or a transport error may quote it. Errors therefore have fixed wording.
+
+use std::fs::File;
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use ring::hmac;
+use ureq::http::Uri;
+
+use super::alert::now_ms;
+use super::message::HumanMessage;
+use crate::base::text;
+use crate::commands::client::backoff::Backoff;
+use crate::commands::client::notice;
+use crate::commands::http::{HttpClient, HttpSendError};
+use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
+use crate::ops::https;
+use crate::ops::relay_url::RelayUrl;
+
+/// The timeout of a whole request.
+const POST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The shortest delay before a retry. The backoff is added to it.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+/// A longer `Retry-After` is shortened to this.
+const RETRY_MAX: Duration = Duration::from_secs(86_400);
+const SECRET_FILE_BYTES_MAX: u64 = 64 << 10;
+
+const INVALID_URL: &str = "the destination is not a valid URL; expected https://[USER:PASSWORD@]HOST[:PORT]/PATH";
+
+pub(super) struct Destination {
+    http: HttpClient,
+    /// The path and query.
+    target: String,
+    /// The `Authorization` header, if the URL has credentials.
+    authorization: Option<String>,
+    /// The topic, for ntfy only.
+    topic: Option<String>,
+    /// The signing keys, for `json` only.
+    keys: Vec<hmac::Key>,
+}
+
+pub(super) enum PostOutcome {
+    Delivered,
+    /// The destination will never accept this message, and answered with this status.
+    Rejected(u16),
+    /// A retry may succeed.
+    Failed {
+        why: String,
+        retry_after: Option<Duration>,
+    },
+    /// The destination wants no further requests.
+    Gone,
+}
+
+impl Destination {
+    pub(super) fn new(command: &NotifyCommand) -> Result<Self, String> {
+        let url = command.to.as_ref().ok_or("the destination is missing; set --to, --to-file or AEP_NOTIFY_TO")?;
+        let url: Uri = read_secret(url, "--to-file")?.parse().map_err(|_| INVALID_URL)?;
+        let (scheme, authority) = url.scheme_str().zip(url.authority()).ok_or(INVALID_URL)?;
+        let (credentials, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
+        let origin = RelayUrl::parse(&format!("{scheme}://{host}")).ok().filter(|origin| origin.socket().is_none());
+        let origin = origin.ok_or(INVALID_URL)?;
+        let (mut path, mut topic) = (url.path(), None);
+        if command.format == NotifyFormat::Ntfy {
+            // ntfy takes JSON at its root, with the topic in the body.
+            let (root, name) = path.trim_end_matches('/').rsplit_once('/').unwrap_or_default();
+            let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+            if !is_valid || !(1..=64).contains(&name.len()) {
+                return Err("an ntfy URL must end in a topic of up to 64 letters, digits, - and _".to_owned());
+            }
+            (path, topic) = (&path[..=root.len()], Some(name.to_owned()));
+        }
+        let tls = if origin.is_secure() { https::trusting_system() } else { https::trusting(&[]) };
+        Ok(Self {
+            http: HttpClient::new(origin, tls),
+            target: url.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),
+            authorization: (!credentials.is_empty()).then(|| basic_authorization(credentials)),
+            topic,
+            keys: if command.format == NotifyFormat::Json { signing_keys(command)? } else { Vec::new() },
+        })
+    }
+
+    pub(super) fn post_message(&self, message: &HumanMessage) -> PostOutcome {
+        match self.topic.as_ref().map_or_else(|| message.for_slack(), |topic| message.for_ntfy(topic)) {
+            Ok(body) => self.post(Vec::new(), &body),
+            Err(error) => PostOutcome::Failed { why: format!("cannot encode the message: {error}"), retry_after: None },
+        }
+    }
+
+    /// Posts an event with the headers of Standard Webhooks.
+    pub(super) fn post_event(&self, id: &str, event: &str) -> PostOutcome {
+        let timestamp = (now_ms() / 1000).to_string();
+        let signed = format!("{id}.{timestamp}.{event}");
+        let signature = |key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed.as_bytes())));
+        let signatures = self.keys.iter().map(signature).collect::<Vec<_>>().join(" ");
+        self.post(
+            vec![("webhook-id", id), ("webhook-timestamp", &timestamp), ("webhook-signature", &signatures)],
+            event,
+        )
+    }
+
+    fn post<'a>(&'a self, mut headers: Vec<(&'a str, &'a str)>, body: &str) -> PostOutcome {
+        headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
+        let response = match self.http.post_json(&self.target, &headers, body, POST_TIMEOUT) {
+            Ok(response) => response,
+            Err(error) => return PostOutcome::Failed { why: describe(&error), retry_after: None },
+        };
+        let status = response.status().as_u16();
+        let advice = match status {
+            200..=299 => return PostOutcome::Delivered,
+            410 => return PostOutcome::Gone,
+            413 => return PostOutcome::Rejected(status),
+            // A webhook may also answer 400 to a wrong signature, and skipping would then lose every event.
+            400 if self.keys.is_empty() => return PostOutcome::Rejected(status),
+            300..=399 => " (redirects are not followed)",
+            400..=404 => " (check its URL and the secrets)",
+            _ => "",
+        };
+        let retry_after = response.headers().get("retry-after").and_then(|value| retry_delay(value.to_str().ok()?));
+        PostOutcome::Failed { why: format!("the destination answered with status {status}{advice}"), retry_after }
+    }
+}
+
+/// The backoff between failed posts.
+#[derive(Default)]
+pub(super) struct PostRetries {
+    backoff: Backoff,
+    /// The last failure that was logged, until a post succeeds.
+    logged: Option<String>,
+}
+
+impl PostRetries {
+    /// Logs an outcome, and returns whether the message is finished. If it is not, sleeps until the next attempt.
+    pub(super) fn settle(&mut self, outcome: PostOutcome) -> Result<bool, &'static str> {
+        match outcome {
+            PostOutcome::Delivered if self.logged.is_some() => notice("the destination accepts messages again"),
+            PostOutcome::Delivered => {}
+            PostOutcome::Rejected(status) => {
+                notice(&format!("dropped a message, because the destination refused it with status {status}"));
+            }
+            PostOutcome::Gone => return Err("the destination is gone (status 410); use a new URL"),
+            PostOutcome::Failed { why, retry_after } => {
+                if self.logged.as_ref() != Some(&why) {
+                    notice(&format!("{why}; trying again"));
+                    self.logged = Some(why);
+                }
+                self.backoff.pause(Some(retry_after.unwrap_or_default().clamp(RETRY_MIN, RETRY_MAX)));
+                return Ok(false);
+            }
+        }
+        *self = Self::default();
+        Ok(true)
+    }
+}
+
+/// Parses `Retry-After`, which is a number of seconds or a date.
+fn retry_delay(value: &str) -> Option<Duration> {
+    let until = || httpdate::parse_http_date(value.trim()).ok()?.duration_since(SystemTime::now()).ok();
+    value.trim().parse().ok().map(Duration::from_secs).or_else(until)
+}
+
+fn describe(error: &HttpSendError) -> String {
+    let why = match error {
+        HttpSendError::Transport(error) if error.to_string().contains("certificate") => {
+            "its TLS certificate is not trusted; name its CA in SSL_CERT_FILE".to_owned()
+        }
+        HttpSendError::Transport(ureq::Error::Timeout(_)) => "the request timed out".to_owned(),
+        HttpSendError::Transport(error)
+            if matches!(error, ureq::Error::HostNotFound) || error.to_string().contains("lookup address") =>
+        {
+            "its host name does not resolve".to_owned()
+        }
+        HttpSendError::Transport(ureq::Error::Io(error)) => error.kind().to_string(),
+        _ => "the request failed".to_owned(),
+    };
+    format!("cannot reach the destination: {why}")
+}
+
+fn read_secret(source: &SecretSource, flag: &str) -> Result<String, String> {
+    let content = match source {
+        SecretSource::Value(value) => value.clone(),
+        // The path is not shown, in case the secret itself was passed by mistake.
+        SecretSource::File(path) => File::open(path)
+            .and_then(|file| text::read(file, SECRET_FILE_BYTES_MAX))
+            .map_err(|error| format!("cannot read the file of {flag}: {error}"))?,
+    };
+    Ok(text::trim(&content).to_owned())
+}
+
+/// Decodes the signing secrets. There are several, separated by whitespace, while a secret is being rotated.
+fn signing_keys(command: &NotifyCommand) -> Result<Vec<hmac::Key>, String> {
+    let advice = "create one with `echo whsec_$(openssl rand -base64 32)`";
+    let missing = || format!("--format json needs a signing secret in AEP_NOTIFY_SECRET or --secret-file; {advice}");
+    let secrets = read_secret(command.secret.as_ref().ok_or_else(missing)?, "--secret-file")?;
+    let key = |secret: &str| {
+        let bytes = STANDARD.decode(secret.strip_prefix("whsec_").unwrap_or(secret)).ok()?;
+        (24..=64).contains(&bytes.len()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+    };
+    let keys: Option<Vec<_>> = secrets.split_whitespace().map(key).collect();
+    keys.filter(|keys| !keys.is_empty())
+        .ok_or_else(|| format!("the signing secret must be whsec_ followed by 24 to 64 bytes in base64; {advice}"))
+}
+
+/// Returns the `Authorization` header for a URL's percent-encoded `USER:PASSWORD`.
+fn basic_authorization(credentials: &str) -> String {
+    // These characters are literal in a URL's credentials, but not in the form encoding that decodes them here.
+    let literal = credentials.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
+    let decoded: String = form_urlencoded::parse(literal.as_bytes()).map(|(text, _)| text).collect();
+    let separator = if credentials.contains(':') { "" } else { ":" };
+    format!("Basic {}", STANDARD.encode(decoded + separator))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        assert_eq!(retry_delay("120"), Some(Duration::from_secs(120)));
+        let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(3600));
+        assert!(retry_delay(&date).is_some_and(|delay| (3000..=3600).contains(&delay.as_secs())));
+        assert_eq!((retry_delay("Sun, 06 Nov 1994 08:49:37 GMT"), retry_delay("soon")), (None, None));
+    }
+}

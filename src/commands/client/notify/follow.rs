@@ -1,0 +1,146 @@
+//! Follows a relay's cursor for `notify`, and reconnects after a failure.
+
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use super::agenda::FeedPhase;
+use crate::commands::client::attributes::EventAttributes;
+use crate::commands::client::backoff::Backoff;
+use crate::commands::client::error::LinkError;
+use crate::commands::client::feed::Feed;
+use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
+use crate::commands::client::link::FEED_READ_TIMEOUT;
+use crate::commands::client::notice;
+use crate::commands::client::tail::recent::RecentEvents;
+use crate::commands::client::tail::subscription::TailSubscription;
+use crate::commands::http::percent_encode;
+
+/// A feed that lasted this long resets the delay between reconnects.
+const STABLE_TIME: Duration = Duration::from_secs(1);
+
+/// Receives a feed's events.
+pub(super) trait EventSink {
+    fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>>;
+
+    /// Receives a cursor that covers only events which [`Self::event`] has received, and the feed's phase.
+    fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>>;
+}
+
+/// Passes the events after `cursor`, or else the new events, to `sink`. Returns only on a permanent failure.
+///
+/// With `wants_names`, it first passes on the retained `session.started` events.
+pub(super) fn run(
+    subscription: &TailSubscription<'_>,
+    cursor: Option<String>,
+    wants_names: bool,
+    sink: &mut dyn EventSink,
+) -> Result<(), Box<dyn Error>> {
+    let recent = RecentEvents::default();
+    let mut follower = CursorFollower { subscription, sink, cursor, recent, wants_names, is_lost: false, retry: None };
+    let mut backoff = Backoff::default();
+    loop {
+        let began = Instant::now();
+        let (why, retry) = match follower.attempt().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
+            Ok(why) => (why.to_owned(), follower.retry.take()),
+            Err(Ok(LinkError::Failed(why))) => (why, follower.retry.take()),
+            Err(Ok(LinkError::Refused(refusal))) if refusal.is_temporary() => {
+                (format!("the relay refused the request: {refusal}"), refusal.retry_after)
+            }
+            Err(Ok(error)) => return Err(error.into()),
+            Err(Err(error)) => return Err(error),
+        };
+        if let Some(cursor) = &follower.cursor {
+            follower.sink.checkpoint(cursor, FeedPhase::Disconnected)?;
+        }
+        if !follower.is_lost {
+            follower.is_lost = true;
+            notice(&format!("{why}; trying again"));
+            if began.elapsed() >= STABLE_TIME {
+                backoff.reset();
+            }
+        }
+        backoff.pause(retry);
+    }
+}
+
+struct CursorFollower<'a, 'link> {
+    subscription: &'a TailSubscription<'link>,
+    sink: &'a mut dyn EventSink,
+    cursor: Option<String>,
+    recent: RecentEvents,
+    wants_names: bool,
+    /// Whether the current outage has been reported.
+    is_lost: bool,
+    /// The reconnect delay that the relay asked for.
+    retry: Option<Duration>,
+}
+
+impl CursorFollower<'_, '_> {
+    /// Connects, and reads until the relay ends the feed. Returns the reason.
+    fn attempt(&mut self) -> Result<&'static str, Box<dyn Error>> {
+        if !self.subscription.offers_cursors()? {
+            return Err(
+                "notify needs a relay that offers cursors; check --url, and that a proxy in front of the relay \
+                        forwards /.well-known/aep"
+                    .into(),
+            );
+        }
+        let start = match self.cursor.clone() {
+            Some(cursor) => cursor,
+            None => self.cursor.insert(self.subscription.open_at("now", false)?.1).clone(),
+        };
+        if self.wants_names {
+            self.read_names()?;
+            self.wants_names = false;
+        }
+        let (mut feed, mut cursor) = self.subscription.open_at(&start, true)?;
+        let (mut phase, mut why) = (FeedPhase::Replaying, "the relay ended the stream");
+        self.sink.checkpoint(&cursor, phase)?;
+        loop {
+            while let Some((received, parsed)) = feed.next() {
+                match &parsed {
+                    ServerMessage::Event(text) => {
+                        let attrs = EventAttributes::read(text);
+                        if self.recent.is_new(&attrs.source, &attrs.id) {
+                            self.sink.event(text)?;
+                        }
+                    }
+                    ServerMessage::CursorGap(reason) => notice(&format!("gap: {reason}")),
+                    ServerMessage::Dropped(count) => notice(&format!("dropped: {count} events without a session")),
+                    ServerMessage::Ending(reason) => why = reason,
+                    ServerMessage::Gap { .. } | ServerMessage::Other => {}
+                }
+                self.retry = retry_delay(received).or(self.retry);
+                let Some(mark) = CursorMark::read(received, &parsed) else { continue };
+                let is_ending = matches!(parsed, ServerMessage::Ending(_));
+                let goes_live = mark.ends_replay && !is_ending && phase != FeedPhase::Live;
+                if goes_live {
+                    (phase, self.is_lost) = (FeedPhase::Live, false);
+                }
+                cursor = mark.cursor.into_owned();
+                self.sink.checkpoint(self.cursor.insert(cursor), phase)?;
+                if goes_live {
+                    notice("watching the relay");
+                }
+            }
+            if !feed.wait()? {
+                return Ok(why);
+            }
+        }
+    }
+
+    /// Reads the starts of the sessions that already exist, because only that event has a session's name.
+    fn read_names(&mut self) -> Result<(), Box<dyn Error>> {
+        let filter = percent_encode(r#"{"type":"session.started"}"#);
+        let target = format!("/stream?filter={filter}&capture=redacted&live=0&from=all");
+        let mut feed = Feed::Stream(self.subscription.link.stream(&target, FEED_READ_TIMEOUT)?);
+        while feed.wait()? {
+            while let Some((_, parsed)) = feed.next() {
+                if let ServerMessage::Event(text) = parsed {
+                    self.sink.event(&text)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! The arguments of `aep-relay notify`.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgAction, ArgMatches, Command, value_parser};
+
+use crate::ops::config::client::{CAPTURE_LEVELS, flag, url_argument, valued};
+use crate::ops::config::setting::value::parse_duration;
+use crate::ops::relay_url::RelayUrl;
+
+#[derive(Debug, Clone)]
+pub(crate) struct NotifyCommand {
+    pub(crate) url: RelayUrl,
+    /// The destination's URL.
+    pub(crate) to: Option<SecretSource>,
+    /// The signing secrets of the `json` format.
+    pub(crate) secret: Option<SecretSource>,
+    pub(crate) format: NotifyFormat,
+    /// The watch page's address.
+    pub(crate) link: Option<RelayUrl>,
+    /// How long a question must stay open before it is reported.
+    pub(crate) after: Duration,
+    /// Older questions and runs are not reported.
+    pub(crate) max_age: Duration,
+    pub(crate) reports_finished: bool,
+    /// The accepted values of `session` and `agent`.
+    pub(crate) having: Vec<(&'static str, Vec<String>)>,
+    /// Selects the events to forward, in place of questions and runs.
+    pub(crate) filter: Option<String>,
+    pub(crate) capture: String,
+    pub(crate) state: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NotifyFormat {
+    Ntfy,
+    Slack,
+    Json,
+}
+
+/// A secret, or the file that holds it. clap quotes a value that it refuses, so the command validates secrets itself.
+#[derive(Clone)]
+pub(crate) enum SecretSource {
+    Value(String),
+    File(PathBuf),
+}
+
+impl fmt::Debug for SecretSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretSource")
+    }
+}
+
+impl NotifyCommand {
+    pub(super) fn read(given: &ArgMatches) -> Option<Self> {
+        let secret = |value: &str, file: &str| {
+            let value = given.get_one::<String>(value).filter(|value| !value.is_empty());
+            given.get_one(file).cloned().map(SecretSource::File).or_else(|| value.cloned().map(SecretSource::Value))
+        };
+        let values = |name: &'static str| Some((name, given.get_many(name)?.cloned().collect()));
+        Some(Self {
+            url: given.get_one("url").cloned()?,
+            to: secret("to", "to-file"),
+            secret: secret("secret", "secret-file"),
+            format: match given.get_one::<String>("format")?.as_str() {
+                "ntfy" => NotifyFormat::Ntfy,
+                "slack" => NotifyFormat::Slack,
+                _ => NotifyFormat::Json,
+            },
+            link: given.get_one("link").cloned(),
+            after: *given.get_one("after")?,
+            max_age: *given.get_one("max-age")?,
+            reports_finished: given.get_flag("finished"),
+            having: ["session", "agent"].into_iter().filter_map(values).collect(),
+            filter: given.get_one("filter").cloned(),
+            capture: given.get_one("capture").cloned()?,
+            state: given.get_one("state").cloned(),
+        })
+    }
+}
+
+pub(super) fn command() -> Command {
+    let duration = |name, default: &'static str, help| {
+        valued(name, "DURATION", help).default_value(default).value_parser(|text: &str| {
+            let duration = parse_duration(text).filter(|duration| *duration <= Duration::from_secs(30 * 86_400));
+            duration.ok_or("expected a duration of up to 30 days, such as 5s or 1h")
+        })
+    };
+    let file = |name, help| valued(name, "FILE", help).value_parser(value_parser!(PathBuf));
+    let link = |text: &str| {
+        let url = RelayUrl::parse(text).ok().filter(|url| !text.trim().is_empty() && url.socket().is_none());
+        url.ok_or("expected http://HOST[:PORT][/PATH] or https://..., without credentials, a query or a fragment")
+    };
+    Command::new("notify")
+        .about("Send a notification when an agent waits or fails")
+        .args([
+            url_argument().long("url"),
+            valued("to", "URL", "URL of the ntfy topic, Slack webhook or other webhook")
+                .env("AEP_NOTIFY_TO")
+                .hide_env_values(true),
+            file("to-file", "Read the URL from FILE, instead of --to"),
+            valued("format", "FORMAT", "What the destination expects")
+                .required(true)
+                .value_parser(["ntfy", "slack", "json"]),
+            valued("link", "URL", "Address of the watch page. Messages link to it, and hooks wait for an answer there")
+                .value_parser(link),
+            duration("after", "5s", "Report a question once it has been open for this long"),
+            duration("max-age", "1h", "Do not report questions and runs that are older than this"),
+            flag("finished", "Also report runs that have finished"),
+            valued("session", "SESSION", "Report only this session (repeatable)").action(ArgAction::Append),
+            valued("agent", "AGENT", "Report only this agent (repeatable)").action(ArgAction::Append),
+            valued("filter", "JSON", "With --format json: forward every event that matches, instead")
+                .conflicts_with_all(["after", "max-age", "finished"]),
+            valued("capture", "LEVEL", "How much content to send. redacted and full add prompts and commands")
+                .default_value("metadata")
+                .value_parser(CAPTURE_LEVELS),
+            file("state", "Save progress in FILE, and resume from it after a restart"),
+            // Defined for its variable. The flag is hidden, because other users can read a process's arguments.
+            valued("secret", "SECRET", "Signing secret").env("AEP_NOTIFY_SECRET").hide(true),
+            file("secret-file", "With --format json: read the signing secret from FILE, instead of AEP_NOTIFY_SECRET"),
+        ])
+        .after_help(
+            "Example:\n  aep-relay notify --to https://ntfy.example.com/agents --format ntfy \
+             --link https://relay.example.com\n\n\
+             Set the relay's token with AEP_TOKEN or --token-file.\n\
+             Exit status: 1 refused or failed, 2 invalid arguments, 130 interrupted.",
+        )
+}

@@ -1,0 +1,78 @@
+//! Codex asks while no page is open, ntfy receives the message, and its link opens the question on a phone.
+
+use std::fs;
+use std::process::Child;
+
+use serde_json::json;
+
+use super::{configure_codex, run_in_network_namespace, start_codex, start_model};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::hooks::{Home, PATIENT};
+use crate::namespace::assert_isolated;
+use crate::notify::{Notify, Ntfy};
+use crate::port::ReservedPort;
+use crate::support::*;
+use crate::tool::has_conda_programs;
+
+/// Kills Codex if the test fails. It would otherwise wait for its model forever.
+struct RunningCodex(Child);
+
+impl Drop for RunningCodex {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn the_link_in_an_ntfy_message_lets_a_phone_allow_the_command_of_the_real_codex() {
+    if has_conda_programs(&["ntfy"]) {
+        run_in_network_namespace("codex::notify::inside_the_network_namespace");
+    }
+}
+
+#[test]
+#[ignore = "the test above starts it in a network namespace"]
+fn inside_the_network_namespace() {
+    assert_isolated();
+    let home = Home::new();
+    let (model, _tool_outputs) = start_model();
+    let mut install = home.aep_relay(&["hook", "install", "codex", "--url=http://127.0.0.1:8787", PATIENT]);
+    install.args(["--capture=redacted", "--wait=5m", "--wait-unattended=5s"]);
+    assert!(install.output().unwrap().status.success());
+    let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
+    let relay = Relay::start(|options| {
+        options.token(token.trim()).env("AEP_PORT", 8787);
+    });
+    configure_codex(&home, model);
+    let mut ntfy = Ntfy::start(&ReservedPort::new());
+    let to = format!("http://{}/agents", ntfy.address);
+    let notify = Notify::start(&relay, &to, &["--format=ntfy", "--link=http://127.0.0.1:8787"]);
+    let project = home.0.join("shop");
+    fs::create_dir(&project).unwrap();
+    let mut exec = RunningCodex(start_codex(&home, &project));
+    let mut page = Page::open(&Chromium::find().unwrap(), &relay, "about:blank");
+    page.resize(390, 664);
+
+    // The message is sent after `--wait-unattended` has passed, so only the notifier's hold keeps the question open.
+    let message = ntfy.message();
+    // The session's name also has a Git branch if the temporary directory is inside a repository.
+    let text = message["message"].as_str().unwrap();
+    assert!(text.starts_with("codex in shop ") && text.ends_with("waiting for an answer"), "{text}\n{}", notify.log());
+    assert!(!message.to_string().contains(token.trim()) && !message.to_string().contains("hello.txt"), "{message}");
+    page.visit(message["click"].as_str().unwrap());
+    page.wait_for("h2", "This relay requires a token");
+    page.fill("#token", "");
+    page.enter(token.trim());
+    page.wait_for(".question pre", "touch hello.txt");
+    page.wait_for(".question button:enabled", "Allow");
+    page.wait("the card is still", "!document.querySelector('.moving')");
+    let allow = page.evaluate("document.querySelector('.choices button').getBoundingClientRect().toJSON()");
+    let [x, top, bottom] = ["x", "top", "bottom"].map(|side| allow[side].as_f64().unwrap());
+    assert!(bottom - top >= 44.0 && top >= 0.0 && bottom <= 664.0, "{allow}");
+    assert!(!project.join("hello.txt").exists());
+    page.click_at(&json!([x + 20.0, top + 20.0]));
+    wait_until("Codex exits", || exec.0.try_wait().unwrap().is_some());
+    assert!(project.join("hello.txt").exists());
+}

@@ -1,0 +1,304 @@
+//! `aep-relay notify` with the real ntfy server, the `standardwebhooks` verifier and a mock of Slack.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::{Instant, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::hooks::{Home, TOKEN};
+use crate::port::ReservedPort;
+use crate::python;
+use crate::support::*;
+use crate::tool::{self, Program};
+
+const SECRET: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
+const NEXT_SECRET: &str = "whsec_ZmVkY2JhOTg3NjU0MzIxMGZlZGNiYTk4NzY1NDMyMTA=";
+
+/// A running `aep-relay notify`, which is killed when dropped.
+pub struct Notify {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Notify {
+    /// Starts the command, and waits until it is subscribed.
+    pub fn start(relay: &Relay, to: &str, arguments: &[&str]) -> Self {
+        let log = scratch("notify.log");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+        command.env_clear().env("AEP_URL", format!("http://{}", relay.address())).env("AEP_NOTIFY_TO", to);
+        command.env("AEP_TOKEN", relay.token().unwrap()).env("AEP_NOTIFY_SECRET", format!("{SECRET} {NEXT_SECRET}"));
+        let child = command.arg("notify").args(arguments).stderr(File::create(&log).unwrap()).spawn().unwrap();
+        let mut this = Self { child, log };
+        wait_until("notify subscribes", || {
+            assert!(this.child.try_wait().unwrap().is_none(), "{}", this.log());
+            this.log().contains("watching the relay")
+        });
+        this
+    }
+
+    pub fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    /// Stops the command as a service manager does.
+    fn stop(mut self) {
+        assert!(Command::new("kill").arg(self.child.id().to_string()).status().unwrap().success());
+        assert_eq!(self.child.wait().unwrap().code(), Some(143));
+    }
+}
+
+impl Drop for Notify {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The real ntfy server on loopback, with no upstream server.
+pub struct Ntfy {
+    pub address: SocketAddr,
+    seen: usize,
+    _server: Program,
+}
+
+impl Ntfy {
+    pub fn start(port: &ReservedPort) -> Self {
+        let (address, config) = (port.address(), scratch("ntfy.yml"));
+        fs::write(
+            &config,
+            format!("listen-http: \"{address}\"\nlog-level: error\nvisitor-request-limit-burst: 100000\n"),
+        )
+        .unwrap();
+        let mut command = Command::new(tool::find(&["ntfy"]).unwrap());
+        let server = Program::start(command.env_clear().args(["serve", "--config"]).arg(config));
+        wait_until("ntfy listens", || TcpStream::connect(address).is_ok());
+        Self { address, seen: 0, _server: server }
+    }
+
+    /// Waits for the next message of the topic `agents`.
+    pub fn message(&mut self) -> Value {
+        let mut stream = TcpStream::connect(self.address).unwrap();
+        stream.set_read_timeout(Some(DEADLINE * 2)).unwrap();
+        stream.write_all(b"GET /agents/json?since=all HTTP/1.0\r\n\r\n").unwrap();
+        let lines = BufReader::new(stream).lines().map(|line| line.expect("ntfy receives a message"));
+        let events = lines.filter_map(|line| serde_json::from_str::<Value>(&line).ok());
+        self.seen += 1;
+        events.filter(|event| event["event"] == "message").nth(self.seen - 1).unwrap()
+    }
+}
+
+struct ReceivedPost {
+    line: String,
+    headers: BTreeMap<String, String>,
+    body: String,
+    time: Instant,
+    connection: TcpStream,
+}
+
+impl ReceivedPost {
+    /// Responds with a status, which further header lines may follow.
+    fn respond(&mut self, status: &str) {
+        write!(self.connection, "HTTP/1.1 {status}\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok").unwrap();
+    }
+
+    fn json(&self) -> Value {
+        serde_json::from_str(&self.body).unwrap()
+    }
+}
+
+/// Starts a webhook receiver whose requests the test answers.
+fn start_receiver() -> (SocketAddr, Receiver<ReceivedPost>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, (sender, posts)) = (listener.local_addr().unwrap(), mpsc::channel());
+    thread::spawn(move || {
+        for connection in listener.incoming().map(Result::unwrap) {
+            let mut reader = BufReader::new(&connection);
+            let mut head = reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty());
+            let line = head.next().unwrap();
+            let header = |line: String| line.split_once(": ").map(|(name, value)| (name.to_lowercase(), value.into()));
+            let headers: BTreeMap<String, String> = head.filter_map(header).collect();
+            let mut body = String::new();
+            reader.take(headers["content-length"].parse().unwrap()).read_to_string(&mut body).unwrap();
+            let _ = sender.send(ReceivedPost { line, headers, body, time: Instant::now(), connection });
+        }
+    });
+    (address, posts)
+}
+
+fn next(posts: &Receiver<ReceivedPost>, status: &str) -> ReceivedPost {
+    let mut post = posts.recv_timeout(DEADLINE).expect("notify posts");
+    post.respond(status);
+    post
+}
+
+fn start_relay() -> Relay {
+    Relay::start(|options| {
+        options.token(TOKEN);
+    })
+}
+
+/// Builds an event of the present time, with the id `SESSION-SEQ`. `more` adds or replaces attributes.
+fn agent_says(session: &str, seq: u64, kind: &str, more: Value) -> String {
+    let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    let mut event = json!({
+        "aep": "0.1", "id": format!("{session}-{seq}"), "type": kind, "time": time, "source": "aep://test/agent",
+        "agent": "coder", "session": session, "seq": seq, "capture": "redacted",
+    });
+    event.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    event.to_string()
+}
+
+fn question(session: &str, seq: u64) -> String {
+    agent_says(session, seq, "attention.requested", json!({"data": {"kind": "permission", "prompt": "rm -r build"}}))
+}
+
+fn failure(session: &str, seq: u64) -> String {
+    agent_says(session, seq, "run.failed", json!({"run": "r", "data": {"reason": "error"}}))
+}
+
+#[test]
+fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
+    if !tool::has_conda_programs(&["ntfy"]) {
+        return;
+    }
+    let (relay, port) = (start_relay(), ReservedPort::new());
+    let started = agent_says("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
+    relay.publish(&[started, question("earlier", 0), failure("earlier", 1)]);
+    let (to, state) = (format!("http://{}/agents", port.address()), format!("--state={}", scratch("state").display()));
+    let arguments = ["--format=ntfy", "--link=https://relay.example/aep/", "--after=0", &state];
+    let notify = Notify::start(&relay, &to, &arguments);
+
+    // ntfy is down, and one of the two questions is answered before it is up.
+    relay.publish(&[question("a b", 1), question("quick", 0)]);
+    wait_until("the post fails", || notify.log().contains("cannot reach the destination"));
+    relay.publish(&[agent_says("quick", 1, "attention.answered", json!({"subject": "quick-0"}))]);
+    let mut ntfy = Ntfy::start(&port);
+    let message = ntfy.message();
+    assert_eq!((&message["title"], &message["priority"]), (&json!("1 question is waiting"), &json!(4)));
+    assert_eq!(message["message"], "coder in api\\r ↵ X-Email: a@b.example is waiting for an answer");
+    assert_eq!(message["click"], "https://relay.example/aep/#session=a%20b&question=a%20b-1");
+    assert!(!notify.log().contains("agents"), "{}", notify.log());
+    notify.stop();
+
+    let old = agent_says("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"}));
+    let resolved = agent_says("resolved", 1, "attention.resolved", json!({"subject": "resolved-0"}));
+    let finished = agent_says("fine", 0, "run.finished", json!({}));
+    relay.publish(&[old, question("resolved", 0), resolved, finished, question("missed", 0)]);
+    relay.publish(&(0..30).map(|seq| failure("burst", seq)).collect::<Vec<_>>());
+    let _notify = Notify::start(&relay, &to, &arguments);
+    let summary = ntfy.message();
+    assert_eq!(summary["title"], "1 question is waiting, 30 runs failed");
+    let lines = format!("coder in missed is waiting for an answer\n{}and 21 more", "coder in burst failed\n".repeat(9));
+    assert_eq!(summary["message"], lines);
+}
+
+#[test]
+fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
+    let (relay, (address, posts)) = (start_relay(), start_receiver());
+    let to = format!("http://ada:p%40ss+@{address}/services/T0/B0/hush?key=1");
+    let arguments = ["--format=slack", "--link=https://relay.example", "--capture=redacted", "--finished"];
+    let mut notify = Notify::start(&relay, &to, &arguments);
+    let summary = json!({"data": {"summary": "*done* & <https://evil.example|click>"}});
+    relay.publish(&[agent_says("<!channel>", 0, "run.finished", summary)]);
+
+    let mut refused = posts.recv_timeout(DEADLINE).unwrap();
+    refused.respond("429 Too Many Requests\r\nRetry-After: 2");
+    let post = next(&posts, "410 Gone");
+    assert!((post.time - refused.time).as_secs() >= 2, "the retry came before Retry-After");
+    assert_eq!(post.line, "POST /services/T0/B0/hush?key=1 HTTP/1.1");
+    assert_eq!(post.headers["authorization"], "Basic YWRhOnBAc3Mr");
+    assert_eq!(post.headers["content-type"], "application/json");
+    let heading = "*<https://relay.example/#session=%3C%21channel%3E|1 run finished>*";
+    let body = "coder in &lt;!channel&gt; finished\n*done* &amp; &lt;https://evil.example|click&gt;";
+    let blocks = json!([
+        {"type": "section", "text": {"type": "mrkdwn", "text": heading, "verbatim": true}},
+        {"type": "section", "text": {"type": "plain_text", "text": body, "emoji": false}},
+    ]);
+    let expected = json!({"text": "1 run finished", "unfurl_links": false, "unfurl_media": false, "blocks": blocks});
+    assert_eq!(post.json(), expected);
+    assert_eq!(notify.child.wait().unwrap().code(), Some(1));
+    assert!(notify.log().contains("status 410") && !notify.log().contains("hush"), "{}", notify.log());
+}
+
+#[test]
+fn webhooks_are_signed_and_resume_in_order() {
+    let Some(python) = python::interpreter() else { return };
+    let (relay, (address, posts)) = (start_relay(), start_receiver());
+    let (to, state) = (format!("http://{address}/hook"), format!("--state={}", scratch("state").display()));
+
+    let notify = Notify::start(&relay, &to, &["--format=json", "--after=0"]);
+    relay.publish(&[agent_says("s", 0, "run.started", json!({})), question("s", 1)]);
+    let asked = next(&posts, "200 OK");
+    assert!(asked.json()["id"] == "s-1" && !asked.body.contains("rm -r"), "{}", asked.body);
+    drop(notify);
+
+    let arguments = ["--format=json", r#"--filter={"type":"tool.*"}"#, "--capture=full", &state];
+    let events = [2, 3, 4].map(|seq| agent_says("s", seq, "tool.requested", json!({"data": {"args": "ü.\n"}})));
+    let notify = Notify::start(&relay, &to, &arguments);
+    relay.publish(&events[..2]);
+    let [refused, first, unfinished] = ["400 Bad", "204 No Content", "503 Busy"].map(|status| next(&posts, status));
+    assert_eq!([&refused.body, &first.body, &unfinished.body], [&events[0], &events[0], &events[1]]);
+    drop(notify);
+    relay.publish(&[events[2].clone(), failure("s", 5)]);
+    let (_notify, [second, third]) = thread::scope(|scope| {
+        // The replay ends only after its events have been delivered.
+        let starting = scope.spawn(|| Notify::start(&relay, &to, &arguments));
+        let received = [(); 2].map(|()| next(&posts, "200 OK"));
+        (starting.join().unwrap(), received)
+    });
+    assert_eq!([&second.body, &third.body], [&events[1], &events[2]]);
+    assert_eq!(second.headers["webhook-id"], unfinished.headers["webhook-id"]);
+    assert_ne!(second.headers["webhook-id"], third.headers["webhook-id"]);
+
+    let script = "import json, sys, standardwebhooks\n\
+                  for secret in sys.argv[2:]:\n  for body, headers in json.loads(sys.argv[1]):\n    \
+                  print(standardwebhooks.Webhook(secret).verify(body, headers)['id'])";
+    let received = json!([asked, first, second, third].map(|post| (post.body, post.headers))).to_string();
+    let verified = Program::start(Command::new(python).args(["-c", script, &received, SECRET, NEXT_SECRET])).rest();
+    assert_eq!(verified, ["s-1", "s-2", "s-3", "s-4"].repeat(2));
+}
+
+#[test]
+fn a_question_is_reported_after_the_relay_restarts() {
+    let (port, (address, posts)) = (ReservedPort::new(), start_receiver());
+    let start = || {
+        Relay::start(|options| {
+            options.token(TOKEN).env("AEP_PORT", port.address().port());
+        })
+    };
+    let mut relay = start();
+    let _notify = Notify::start(&relay, &format!("http://{address}/"), &["--format=slack", "--after=0"]);
+    relay.kill();
+    let relay = start();
+    relay.publish(&[question("s", 0)]);
+    assert_eq!(next(&posts, "200 OK").json()["blocks"][1]["text"]["text"], "coder in s is waiting for an answer");
+}
+
+#[test]
+fn invalid_settings_are_explained_without_showing_secrets() {
+    let home = Home::new();
+    fs::write(home.0.join("url"), "http://127.0.0.1:1/hush\n").unwrap();
+    fs::write(home.0.join("secret"), "whsec_hush\n").unwrap();
+    for (arguments, expected) in [
+        ("--format=ntfy", "the destination is missing"),
+        ("--format=slack --to=ftp://127.0.0.1/hush", "not a valid URL"),
+        ("--format=ntfy --to=http://127.0.0.1:1/hush.hush", "must end in a topic"),
+        ("--format=json --to-file=url", "needs a signing secret"),
+        ("--format=json --to-file=url --secret-file=secret", "24 to 64 bytes"),
+        ("--format=slack --to-file=url --filter={}", "--filter needs --format json"),
+    ] {
+        let output = home.aep_relay(&["notify"]).args(arguments.split(' ')).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(2) && printed.contains(expected) && !printed.contains("hush"),
+            "{printed}"
+        );
+    }
+}
