@@ -33,6 +33,9 @@ pub(crate) enum PlaceOrder {
 /// Receives an event's session id, its place and its JSON text. Returns whether to continue.
 type SegmentVisitor<'a> = dyn FnMut(u64, EventPlace, &[u8]) -> rusqlite::Result<bool> + 'a;
 
+/// Receives an event's session name, its place and its JSON text. Returns whether to continue.
+type EventVisitor<'a> = dyn FnMut(Option<&str>, EventPlace, &[u8]) -> bool + 'a;
+
 /// Returns whether an event's text has been overwritten by an erasure.
 fn is_erased(json: &[u8]) -> bool {
     json.first().is_none_or(|first| *first == 0)
@@ -174,11 +177,7 @@ impl HistoryDatabase {
 
     /// Visits the session name, place and JSON text of the events with an arrival number in `(after, until]`, until
     /// `visit` returns false. An erased event has no session. Returns whether all were visited.
-    pub(crate) fn scan(
-        &self,
-        (after, until): (u64, u64),
-        visit: &mut dyn FnMut(Option<&str>, EventPlace, &[u8]) -> bool,
-    ) -> HistoryResult<bool> {
+    pub(crate) fn scan(&self, (after, until): (u64, u64), visit: &mut EventVisitor<'_>) -> HistoryResult<bool> {
         Ok(self.scan_segments(after, until, &mut |id, place, json| {
             let name = if is_erased(json) { None } else { self.name_of(id)? };
             Ok(visit(name.as_deref(), place, json))

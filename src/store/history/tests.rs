@@ -66,11 +66,9 @@ proptest! {
         let (mut database, mut now_ms) = (HistoryDatabase::in_memory(LIMITS), 0);
         // The arrival number of each stored event, by session and `seq`.
         let mut model: BTreeMap<(String, i64), u64> = BTreeMap::new();
-        let mut next = 0;
-        for (action, session, seq) in steps {
+        for (next, (action, session, seq)) in (1..).zip(steps) {
             let name = format!("s{session}");
             // Two of the sessions stay in order.
-            next += 1;
             let seq = if session < 2 { next } else { seq };
             now_ms += 60;
             match action {
