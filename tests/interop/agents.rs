@@ -220,6 +220,7 @@ impl TerminalAgent {
 }
 
 impl Drop for TerminalAgent {
+    #[allow(clippy::print_stderr, reason = "the agent's screen explains a failed test")]
     fn drop(&mut self) {
         if thread::panicking() {
             let screen = self.screen();
