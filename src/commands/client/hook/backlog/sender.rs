@@ -18,7 +18,8 @@ use crate::wire::json::{ObjectWriter, value_at};
 /// The first request is small, so that a hook makes progress over a slow link. Each success doubles the size.
 const FIRST_BATCH_BYTES: usize = 16 << 10;
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// How long a background process waits for the relay to return. After that, the events wait for a later hook.
+/// How long a background process waits for the relay to return, counted from the backlog's last change. After that,
+/// the events wait for a later hook.
 const RETRY_TIME: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,7 +69,8 @@ impl EventBacklog {
             }
             // Unlike another attempt, this request reads no file and leaves no events in a frozen relay's queue.
             loop {
-                if started.elapsed() > RETRY_TIME {
+                let unchanged_for = self.path.metadata().ok().and_then(|file| file.modified().ok()?.elapsed().ok());
+                if started.elapsed() > RETRY_TIME && unchanged_for.is_none_or(|time| time > RETRY_TIME) {
                     return Err(error);
                 }
                 thread::sleep(RETRY_INTERVAL);
