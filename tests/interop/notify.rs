@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
@@ -266,7 +266,7 @@ fn webhooks_are_signed_and_resume_in_order() {
 }
 
 #[test]
-fn a_question_is_reported_after_the_relay_restarts() {
+fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_404() {
     let (port, (address, posts)) = (ReservedPort::new(), start_receiver());
     let start = || {
         Relay::start(|options| {
@@ -276,9 +276,44 @@ fn a_question_is_reported_after_the_relay_restarts() {
     let mut relay = start();
     let _notify = Notify::start(&relay, &format!("http://{address}/"), &["--format=slack", "--after=0"]);
     relay.kill();
+    let (mut request, _) = TcpListener::bind(port.address()).unwrap().accept().unwrap();
+    BufReader::new(&request).lines().find(|line| line.as_ref().unwrap().is_empty());
+    write!(request, "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").unwrap();
     let relay = start();
     relay.publish(&[question("s", 0)]);
     assert_eq!(next(&posts, "200 OK").json()["blocks"][1]["text"]["text"], "coder in s is waiting for an answer");
+}
+
+#[test]
+fn an_event_that_the_webhook_refuses_does_not_hold_up_later_ones() {
+    let (relay, (address, posts)) = (start_relay(), start_receiver());
+    let _notify = Notify::start(&relay, &format!("http://{address}/"), &["--format=json", "--after=0"]);
+    relay.publish(&[failure("s", 0), question("s", 1)]);
+    let ids = ["422 Unprocessable", "200 OK", "200 OK"].map(|status| next(&posts, status).json()["id"].clone());
+    assert_eq!(ids, ["s-0", "s-1", "s-0"]);
+}
+
+#[test]
+fn questions_are_not_held_from_a_failed_message_until_one_is_delivered() {
+    let (relay, (address, posts)) = (start_relay(), start_receiver());
+    let arguments = ["--format=slack", "--link=https://relay.example", "--after=0"];
+    let notify = Notify::start(&relay, &format!("http://{address}/"), &arguments);
+    let mut agent =
+        Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.attention.respond"]}}"#);
+    let ask = |seq| agent_says("s", seq, "attention.requested", json!({"data": {"needs_hold": true}}));
+    agent.text(ask(0));
+    assert_eq!(agent.json()["subject"], "s-0");
+    let mut refused = posts.recv_timeout(DEADLINE).unwrap();
+    agent.text(agent_says("s", 1, "attention.resolved", json!({"subject": "s-0"})));
+    agent.sync();
+    refused.respond("403 Forbidden");
+    // The retry's delay passes, and notify finds nothing left to send.
+    thread::sleep(Duration::from_secs(3));
+    agent.text(ask(2));
+    next(&posts, "200 OK");
+    wait_until("notify recovers", || notify.log().contains("accepts messages again"));
+    agent.text(ask(3));
+    assert_eq!(agent.json()["subject"], "s-3");
 }
 
 #[test]
@@ -286,10 +321,12 @@ fn invalid_settings_are_explained_without_showing_secrets() {
     let home = Home::new();
     fs::write(home.0.join("url"), "http://127.0.0.1:1/hush\n").unwrap();
     fs::write(home.0.join("secret"), "whsec_hush\n").unwrap();
+    fs::write(home.0.join("valid"), SECRET).unwrap();
     for (arguments, expected) in [
         ("--format=ntfy", "the destination is missing"),
         ("--format=slack --to=ftp://127.0.0.1/hush", "not a valid URL"),
         ("--format=ntfy --to=http://127.0.0.1:1/hush.hush", "must end in a topic"),
+        (r#"--format=json --to-file=url --secret-file=valid --filter={"a""#, "--filter"),
         ("--format=json --to-file=url", "needs a signing secret"),
         ("--format=json --to-file=url --secret-file=secret", "24 to 64 bytes"),
         ("--format=slack --to-file=url --filter={}", "--filter needs --format json"),

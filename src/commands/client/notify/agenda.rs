@@ -9,6 +9,7 @@ use super::alert::{Alert, AlertKind, attribute, excludes_relay, milliseconds, pa
 use crate::commands::client::attributes::{EventAttributes, attribute_text};
 use crate::commands::client::notice;
 use crate::commands::client::tail::positions::session_key;
+use crate::commands::client::tail::recent::RecentEvents;
 use crate::ops::config::NotifyCommand;
 
 /// Maximum number of alerts. Above it, one is dropped: a reported question, else an ended run, else the oldest.
@@ -17,6 +18,8 @@ const ALERTS_MAX: usize = 1000;
 const ALERT_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of session names. At the limit, the older half is forgotten, and those sessions appear by id.
 const NAMES_MAX: usize = 10_000;
+/// The longest time in milliseconds that an alert is put off after the destination has refused it.
+const POSTPONE_MS_MAX: u64 = 300_000;
 
 /// These agents ask in their terminal after a question's timeout, even if the event does not say so.
 const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];
@@ -41,12 +44,26 @@ pub(super) struct Agenda {
     is_changed: bool,
     /// How many unreported alerts were dropped at the limit since the last notice.
     dropped: u64,
+    /// How many live events were already older than `--max-age` since the last notice.
+    late: usize,
+    /// The tool calls that have ended a wait in the terminal whose own call was unknown.
+    closing_calls: RecentEvents,
 }
 
 impl Agenda {
     pub(super) fn new(command: &NotifyCommand, alerts: Vec<Alert>) -> Self {
         let (command, names) = (command.clone(), HashMap::new());
-        Self { command, alerts, names, named: 0, phase: FeedPhase::Replaying, is_changed: false, dropped: 0 }
+        Self {
+            command,
+            alerts,
+            names,
+            named: 0,
+            phase: FeedPhase::Replaying,
+            is_changed: false,
+            dropped: 0,
+            late: 0,
+            closing_calls: RecentEvents::default(),
+        }
     }
 
     pub(super) fn alerts(&self) -> &[Alert] {
@@ -73,8 +90,13 @@ impl Agenda {
             "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
             _ => return,
         };
-        // A live event is new, whatever the agent's clock says.
-        let stated = parse_time_ms(&attrs.time).filter(|_| self.phase != FeedPhase::Live);
+        let stated = parse_time_ms(&attrs.time);
+        if self.phase == FeedPhase::Live && stated.is_some_and(|time| self.is_old(time, now_ms)) {
+            self.late += 1;
+            return;
+        }
+        // Any other live event counts as new, because the agent's clock may differ from this machine's.
+        let stated = stated.filter(|_| self.phase != FeedPhase::Live);
         let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
         let alert = Alert::read(text, kind, name, stated.map_or(now_ms, |time| time.min(now_ms)), &self.command);
         // Claude Code announces the terminal prompt that follows a timeout. That is the same question.
@@ -82,7 +104,7 @@ impl Agenda {
         let is_continued = |known: &&mut Alert| known.kind == AlertKind::HandedOver && known.session == alert.session;
         if let Some(known) = self.alerts.iter_mut().rfind(is_continued).filter(|_| is_announcement) {
             (known.kind, known.id, self.is_changed) = (kind, alert.id, true);
-        } else if !self.is_old(&alert, now_ms) && !self.alerts.iter().any(|known| known.key == alert.key) {
+        } else if !self.is_old(alert.began_ms, now_ms) && !self.alerts.iter().any(|known| known.key == alert.key) {
             self.add(alert);
         }
     }
@@ -109,6 +131,7 @@ impl Agenda {
             && (excludes_relay(attrs.data)
                 || (kind == "attention.timeout" && TERMINAL_AGENTS.contains(&&*attrs.agent)));
         let differ = |one: &str, other: &str| !one.is_empty() && !other.is_empty() && one != other;
+        let call = if kind == "tool.requested" || attrs.cause.is_empty() { &attrs.id } else { &attrs.cause };
         let (count, mut has_moved) = (self.alerts.len(), false);
         self.alerts.retain_mut(|alert| match kind {
             _ if !is_affected(alert) || epoch < alert.epoch => true,
@@ -125,6 +148,8 @@ impl Agenda {
             }
             // Subagents and parallel calls continue while one call waits.
             _ if alert.kind != AlertKind::HandedOver || differ(&run, &alert.run) => true,
+            // Qwen Code asks before it announces a call, so each call can account for only one question.
+            _ if alert.call.is_empty() && kind.starts_with("tool.") => !self.closing_calls.is_new(&attrs.session, call),
             "tool.requested" | "run.started" | "delegation.subagent.stopped" => false,
             _ => !kind.starts_with("tool.") || differ(&attrs.cause, &alert.call),
         });
@@ -144,15 +169,16 @@ impl Agenda {
         self.names.insert(session_key(&attrs.session).into_owned(), (name, self.named));
     }
 
-    fn is_old(&self, alert: &Alert, now_ms: u64) -> bool {
-        now_ms.saturating_sub(alert.began_ms) > milliseconds(self.command.max_age)
+    fn is_old(&self, began_ms: u64, now_ms: u64) -> bool {
+        now_ms.saturating_sub(began_ms) > milliseconds(self.command.max_age)
     }
 
     /// Drops the alerts that are older than `--max-age`, and logs every alert that was dropped unreported.
     pub(super) fn drop_old(&mut self, now_ms: u64) {
         let mut alerts = std::mem::take(&mut self.alerts);
-        let old = alerts.extract_if(.., |alert| self.is_old(alert, now_ms));
+        let old = alerts.extract_if(.., |alert| self.is_old(alert.began_ms, now_ms));
         let unsent = old.filter(|alert| !alert.is_reported && !alert.is_expired(now_ms)).count();
+        let unsent = unsent + std::mem::take(&mut self.late);
         self.alerts = alerts;
         if unsent > 0 {
             notice(&format!("dropped {unsent} unsent notifications that are older than --max-age"));
@@ -182,6 +208,15 @@ impl Agenda {
             }
         }
         self.alerts.retain(|alert| alert.kind.is_question() || !alert.is_reported);
+    }
+
+    /// Puts off alerts that the destination has refused, each by its age, and lets all others go first.
+    pub(super) fn postpone(&mut self, refused: &[Alert], now_ms: u64) {
+        let is_refused = |alert: &Alert| refused.iter().any(|sent| sent.key == alert.key);
+        for alert in self.alerts.iter_mut().filter(|alert| is_refused(alert)) {
+            alert.due_ms = now_ms + now_ms.saturating_sub(alert.began_ms).min(POSTPONE_MS_MAX);
+        }
+        self.alerts.sort_by_cached_key(is_refused);
     }
 
     /// Returns the session and id of each new question that asks for a hold and will be reported before it expires.
@@ -257,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn replayed_events_count_from_their_own_time_and_live_ones_from_now() {
+    fn old_events_are_dropped_and_other_live_ones_count_from_now() {
         let old = r#""type":"run.failed","id":"a","time":"2026-01-01T00:30:00+02:00""#;
         let recent = r#""type":"run.failed","id":"b","time":"2025-12-31T22:30:00-01:00""#;
         let expired = format!(r#"{ASK},"time":"2025-12-31T23:50:00Z","data":{{"expires_at":"2025-12-31T23:51:00Z"}}"#);
@@ -265,7 +300,31 @@ mod tests {
         assert!(due(&replayed).is_empty());
         replayed.set_phase(FeedPhase::Live);
         assert_eq!(due(&replayed), [AlertKind::RunFailed]);
-        assert_eq!(due(&agenda(FeedPhase::Live, &[old, recent, &expired])).len(), 3);
+        let live = agenda(FeedPhase::Live, &[old, recent, &expired]);
+        assert_eq!((due(&live), live.late), (vec![AlertKind::RunFailed, AlertKind::Question], 1));
+    }
+
+    #[test]
+    fn one_tool_call_ends_only_one_wait_whose_call_is_unknown() {
+        let handed_over = |id: &str| {
+            [format!(r#""type":"attention.requested","id":"{id}""#), TIMEOUT.replace(r#""q""#, &format!(r#""{id}""#))]
+        };
+        let [first, second] = ["q1", "q2"].map(handed_over);
+        let mut events: Vec<&str> = first.iter().chain(&second).map(String::as_str).collect();
+        events.extend([r#""type":"tool.requested","id":"c1""#, r#""type":"tool.completed","id":"d","cause":"c1""#]);
+        assert_eq!(due(&agenda(FeedPhase::Live, &events)), [AlertKind::HandedOver]);
+        events.push(r#""type":"tool.requested","id":"c2""#);
+        assert!(due(&agenda(FeedPhase::Live, &events)).is_empty());
+    }
+
+    #[test]
+    fn a_refused_alert_waits_ever_longer_and_lets_others_go_first() {
+        let mut agenda = agenda(FeedPhase::Live, &[r#""type":"run.failed","id":"refused""#, ASK]);
+        let refused = agenda.alerts[..1].to_vec();
+        for (age, delay) in [(2000, 2000), (60_000, 60_000), (1_000_000, POSTPONE_MS_MAX)] {
+            agenda.postpone(&refused, NOW + age);
+            assert_eq!((&*agenda.alerts[1].id, agenda.alerts[1].due_ms), ("refused", NOW + age + delay));
+        }
     }
 
     #[test]

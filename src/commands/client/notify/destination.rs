@@ -50,9 +50,17 @@ pub(super) enum PostOutcome {
     Failed {
         why: String,
         retry_after: Option<Duration>,
+        /// Whether the destination has objected to the request itself, so that an early retry is unlikely to succeed.
+        is_refusal: bool,
     },
     /// The destination wants no further requests.
     Gone,
+}
+
+impl PostOutcome {
+    const fn unanswered(why: String) -> Self {
+        Self::Failed { why, retry_after: None, is_refusal: false }
+    }
 }
 
 impl Destination {
@@ -86,7 +94,7 @@ impl Destination {
     pub(super) fn post_message(&self, message: &HumanMessage) -> PostOutcome {
         match self.topic.as_ref().map_or_else(|| message.for_slack(), |topic| message.for_ntfy(topic)) {
             Ok(body) => self.post(Vec::new(), &body),
-            Err(error) => PostOutcome::Failed { why: format!("cannot encode the message: {error}"), retry_after: None },
+            Err(error) => PostOutcome::unanswered(format!("cannot encode the message: {error}")),
         }
     }
 
@@ -106,7 +114,7 @@ impl Destination {
         headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
         let response = match self.http.post_json(&self.target, &headers, body, POST_TIMEOUT) {
             Ok(response) => response,
-            Err(error) => return PostOutcome::Failed { why: describe(&error), retry_after: None },
+            Err(error) => return PostOutcome::unanswered(describe(&error)),
         };
         let status = response.status().as_u16();
         let advice = match status {
@@ -120,7 +128,8 @@ impl Destination {
             _ => "",
         };
         let retry_after = response.headers().get("retry-after").and_then(|value| retry_delay(value.to_str().ok()?));
-        PostOutcome::Failed { why: format!("the destination answered with status {status}{advice}"), retry_after }
+        let why = format!("the destination answered with status {status}{advice}");
+        PostOutcome::Failed { why, retry_after, is_refusal: status < 500 && ![408, 429].contains(&status) }
     }
 }
 
@@ -142,7 +151,7 @@ impl PostRetries {
                 notice(&format!("dropped a message, because the destination refused it with status {status}"));
             }
             PostOutcome::Gone => return Err("the destination is gone (status 410); use a new URL"),
-            PostOutcome::Failed { why, retry_after } => {
+            PostOutcome::Failed { why, retry_after, .. } => {
                 if self.logged.as_ref() != Some(&why) {
                     notice(&format!("{why}; trying again"));
                     self.logged = Some(why);

@@ -36,14 +36,26 @@ pub(super) fn run(
     sink: &mut dyn EventSink,
 ) -> Result<(), Box<dyn Error>> {
     let recent = RecentEvents::default();
-    let mut follower = CursorFollower { subscription, sink, cursor, recent, wants_names, is_lost: false, retry: None };
+    let mut follower = CursorFollower {
+        subscription,
+        sink,
+        cursor,
+        recent,
+        wants_names,
+        is_checked: false,
+        is_lost: false,
+        retry: None,
+    };
     let mut backoff = Backoff::default();
     loop {
         let began = Instant::now();
         let (why, retry) = match follower.attempt().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
             Ok(why) => (why.to_owned(), follower.retry.take()),
             Err(Ok(LinkError::Failed(why))) => (why, follower.retry.take()),
-            Err(Ok(LinkError::Refused(refusal))) if refusal.is_temporary() => {
+            // Some proxies answer 404 while the relay is down.
+            Err(Ok(LinkError::Refused(refusal)))
+                if refusal.is_temporary() || (follower.is_checked && refusal.status == 404) =>
+            {
                 (format!("the relay refused the request: {refusal}"), refusal.retry_after)
             }
             Err(Ok(error)) => return Err(error.into()),
@@ -69,6 +81,8 @@ struct CursorFollower<'a, 'link> {
     cursor: Option<String>,
     recent: RecentEvents,
     wants_names: bool,
+    /// Whether the relay has been found to offer cursors.
+    is_checked: bool,
     /// Whether the current outage has been reported.
     is_lost: bool,
     /// The reconnect delay that the relay asked for.
@@ -78,13 +92,14 @@ struct CursorFollower<'a, 'link> {
 impl CursorFollower<'_, '_> {
     /// Connects, and reads until the relay ends the feed. Returns the reason.
     fn attempt(&mut self) -> Result<&'static str, Box<dyn Error>> {
-        if !self.subscription.offers_cursors()? {
+        if !self.is_checked && !self.subscription.offers_cursors()? {
             return Err(
                 "notify needs a relay that offers cursors; check --url, and that a proxy in front of the relay \
                         forwards /.well-known/aep"
                     .into(),
             );
         }
+        self.is_checked = true;
         let start = match self.cursor.clone() {
             Some(cursor) => cursor,
             None => self.cursor.insert(self.subscription.open_at("now", false)?.1).clone(),

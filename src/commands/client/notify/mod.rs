@@ -48,16 +48,18 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 /// Runs until it is interrupted, or until the relay or the destination refuses for good.
 pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
-    let destination = match validate(command).and_then(|()| Destination::new(command)) {
-        Ok(destination) => destination,
+    let link = Arc::new(RelayLink::configured(&command.url, config));
+    let wish = subscription_args(command);
+    let checked = validate(command).and_then(|()| {
+        Ok((Destination::new(command)?, TailSubscription::new(&link, &wish).map_err(|error| error.to_string())?))
+    });
+    let (destination, subscription) = match checked {
+        Ok(checked) => checked,
         Err(why) => {
             notice(&why);
             return Ok(2);
         }
     };
-    let link = Arc::new(RelayLink::configured(&command.url, config));
-    let wish = subscription_args(command);
-    let subscription = TailSubscription::new(&link, &wish)?;
     let settings = format!("{:?} {} {}", command.format, command.capture, subscription.filter);
     let (state, alerts) = StateFile::load(command.state.clone(), settings)?;
     let cursor = state.cursor().map(str::to_owned);
@@ -131,7 +133,7 @@ struct Notifier {
 struct NotifyProgress {
     agenda: Agenda,
     state: StateFile,
-    /// Whether a message is waiting for a retry.
+    /// Whether the last message was not delivered.
     is_failing: bool,
 }
 
@@ -154,11 +156,13 @@ impl Notifier {
                 alerts => destination.post_message(&HumanMessage::new(alerts, command.link.as_ref())),
             };
             let mut progress = self.lock();
-            progress.is_failing = matches!(outcome, PostOutcome::Failed { .. });
+            progress.is_failing = !matches!(outcome, PostOutcome::Delivered);
             if matches!(outcome, PostOutcome::Delivered | PostOutcome::Rejected(_)) {
                 let NotifyProgress { agenda, state, .. } = &mut *progress;
                 agenda.mark_reported(&alerts);
                 state.save(agenda.alerts())?;
+            } else if matches!(outcome, PostOutcome::Failed { is_refusal: true, .. }) {
+                progress.agenda.postpone(&alerts, now_ms());
             }
             drop((progress, deferred));
             if retries.settle(outcome)? && !is_json {
@@ -178,7 +182,6 @@ impl Notifier {
                 let due = progress.agenda.unreported(now).filter(|alert| alert.due_ms <= now);
                 return due.take(count).cloned().collect();
             }
-            progress.is_failing = false;
             let wait = first.map_or(IDLE_WAIT, |first| IDLE_WAIT.min(Duration::from_millis(first - now)));
             progress = self.changed.wait_timeout(progress, wait).unwrap_or_else(PoisonError::into_inner).0;
         }
