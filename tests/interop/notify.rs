@@ -276,7 +276,11 @@ fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_4
     let mut relay = start();
     let _notify = Notify::start(&relay, &format!("http://{address}/"), &["--format=slack", "--after=0"]);
     relay.kill();
-    let (mut request, _) = TcpListener::bind(port.address()).unwrap().accept().unwrap();
+    let proxy = TcpListener::bind(port.address()).unwrap();
+    // On Linux, the read timeout also limits `accept`.
+    socket2::SockRef::from(&proxy).set_read_timeout(Some(DEADLINE)).unwrap();
+    let (mut request, _) = proxy.accept().expect("notify reconnects");
+    drop(proxy);
     BufReader::new(&request).lines().find(|line| line.as_ref().unwrap().is_empty());
     write!(request, "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").unwrap();
     let relay = start();

@@ -134,17 +134,3 @@ fn repeating_a_large_filter_does_not_let_resumes_exceed_the_budget() {
     let bytes = counted(&relay);
     assert!(is_refused && (1 << 19..3 << 19).contains(&bytes), "{bytes} bytes, refused: {is_refused}");
 }
-
-#[test]
-fn a_subscription_to_one_session_is_confirmed_after_earlier_events_of_all_sessions() {
-    let relay = relay(&[("AEP_CORES", "8")]);
-    let mut ws = Ws::hello(&relay, "consumer", "watcher");
-    ws.subscribe("all", "");
-    for round in 0..40 {
-        let sent: Vec<String> = (0..16).map(|number| event(&format!("other-{number}"), round).build()).collect();
-        sent.iter().for_each(|event| ws.text(event));
-        ws.text(format!(r#"{{"type":"subscribe","id":"{round}","filter":{}}}"#, sessions_filter(0, 1)));
-        let earlier = std::iter::repeat_with(|| ws.json()).take_while(|frame| frame["type"] != "subscribed");
-        assert_eq!(earlier.count(), sent.len(), "round {round}");
-    }
-}

@@ -36,6 +36,7 @@ pub(super) enum FeedPhase {
 
 pub(super) struct Agenda {
     command: NotifyCommand,
+    /// In order of arrival, except that refused alerts come last.
     alerts: Vec<Alert>,
     /// Each session's name, and the value of `named` when it was learnt.
     names: HashMap<String, (String, usize)>,
@@ -110,7 +111,7 @@ impl Agenda {
     }
 
     fn add(&mut self, alert: Alert) {
-        self.alerts.push(alert);
+        self.alerts.insert(self.alerts.partition_point(|known| !known.is_refused), alert);
         self.is_changed = true;
         while self.alerts.len() > ALERTS_MAX || self.alerts.iter().map(Alert::bytes).sum::<usize>() > ALERT_BYTES_MAX {
             let reported = self.alerts.iter().position(|alert| alert.is_reported);
@@ -210,13 +211,13 @@ impl Agenda {
         self.alerts.retain(|alert| alert.kind.is_question() || !alert.is_reported);
     }
 
-    /// Puts off alerts that the destination has refused, each by its age, and lets all others go first.
+    /// Puts off the alerts of a refused message by the age of its newest one, and lets all others go first.
     pub(super) fn postpone(&mut self, refused: &[Alert], now_ms: u64) {
-        let is_refused = |alert: &Alert| refused.iter().any(|sent| sent.key == alert.key);
-        for alert in self.alerts.iter_mut().filter(|alert| is_refused(alert)) {
-            alert.due_ms = now_ms + now_ms.saturating_sub(alert.began_ms).min(POSTPONE_MS_MAX);
+        let age_ms = refused.iter().map(|alert| now_ms.saturating_sub(alert.began_ms)).min().unwrap_or(0);
+        for alert in self.alerts.iter_mut().filter(|alert| refused.iter().any(|sent| sent.key == alert.key)) {
+            (alert.due_ms, alert.is_refused) = (now_ms + age_ms.min(POSTPONE_MS_MAX), true);
         }
-        self.alerts.sort_by_cached_key(is_refused);
+        self.alerts.sort_by_key(|alert| alert.is_refused);
     }
 
     /// Returns the session and id of each new question that asks for a hold and will be reported before it expires.
@@ -325,6 +326,10 @@ mod tests {
             agenda.postpone(&refused, NOW + age);
             assert_eq!((&*agenda.alerts[1].id, agenda.alerts[1].due_ms), ("refused", NOW + age + delay));
         }
+        agenda.apply(r#"{"type":"run.failed","id":"later"}"#, NOW + 500);
+        assert_eq!(agenda.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), ["q", "later", "refused"]);
+        agenda.postpone(&agenda.alerts.clone(), NOW + 2000);
+        assert!(agenda.alerts.iter().all(|alert| alert.due_ms == NOW + 3500), "a summary stays together");
     }
 
     #[test]

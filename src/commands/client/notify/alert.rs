@@ -58,6 +58,9 @@ pub(super) struct Alert {
     pub(super) expires_ms: Option<u64>,
     pub(super) needs_hold: bool,
     pub(super) is_reported: bool,
+    /// Whether the destination has refused it.
+    #[serde(skip)]
+    pub(super) is_refused: bool,
 }
 
 impl Alert {
@@ -99,6 +102,7 @@ impl Alert {
             expires_ms: expires_ms.filter(|_| kind.is_question()),
             needs_hold: kind == AlertKind::Question && member("needs_hold").is_some_and(|hold| hold.kind == Kind::True),
             is_reported: false,
+            is_refused: false,
         }
     }
 

@@ -129,7 +129,7 @@ impl Destination {
         };
         let retry_after = response.headers().get("retry-after").and_then(|value| retry_delay(value.to_str().ok()?));
         let why = format!("the destination answered with status {status}{advice}");
-        PostOutcome::Failed { why, retry_after, is_refusal: status < 500 && ![408, 429].contains(&status) }
+        PostOutcome::Failed { why, retry_after, is_refusal: status < 500 && status != 408 && retry_after.is_none() }
     }
 }
 
