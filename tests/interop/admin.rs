@@ -93,7 +93,9 @@ fn disconnect_buttons_do_not_move_under_the_pointer() {
 
     page.click_at(&serde_json::json!([1, 1]));
     page.wait("the row goes once the pointer has left", "!clicked.isConnected");
-    assert_eq!(relay.count("subscribers"), 1);
+    assert_eq!(page.evaluate("document.querySelectorAll('#connections button').length"), 1);
+    // A connection leaves the list at once, but counts until it has closed, up to a second later.
+    wait_until("one stream remains", || relay.count("subscribers") == 1);
 }
 
 #[test]
