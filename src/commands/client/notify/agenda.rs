@@ -12,7 +12,8 @@ use crate::commands::client::tail::positions::session_key;
 use crate::commands::client::tail::recent::RecentEvents;
 use crate::ops::config::NotifyCommand;
 
-/// Maximum number of alerts. Above it, one is dropped: a reported question, else an ended run, else the oldest.
+/// Maximum number of alerts. Above it, the oldest is dropped: of the reported questions, else of the ended runs.
+/// An unreported question is dropped last.
 const ALERTS_MAX: usize = 1000;
 /// Maximum bytes of all alerts, with the same effect.
 const ALERT_BYTES_MAX: usize = 16 << 20;
@@ -114,8 +115,8 @@ impl Agenda {
         self.alerts.insert(self.alerts.partition_point(|known| !known.is_refused), alert);
         self.is_changed = true;
         while self.alerts.len() > ALERTS_MAX || self.alerts.iter().map(Alert::bytes).sum::<usize>() > ALERT_BYTES_MAX {
-            let reported = self.alerts.iter().position(|alert| alert.is_reported);
-            let index = reported.or_else(|| self.alerts.iter().position(|alert| !alert.kind.is_question()));
+            let worth = |alert: &Alert| (!alert.is_reported, alert.kind.is_question(), alert.began_ms);
+            let index = (0..self.alerts.len()).min_by_key(|index| worth(&self.alerts[*index]));
             self.dropped += u64::from(!self.alerts.remove(index.unwrap_or(0)).is_reported);
         }
     }
@@ -336,7 +337,10 @@ mod tests {
     fn a_flood_of_failures_does_not_evict_a_question() {
         let failures: Vec<String> = (0..ALERTS_MAX).map(|id| format!(r#""type":"run.failed","id":"{id}""#)).collect();
         let events: Vec<&str> = [ASK].into_iter().chain(failures.iter().map(String::as_str)).collect();
-        let agenda = agenda(FeedPhase::Live, &events);
+        let mut agenda = agenda(FeedPhase::Live, &events);
         assert_eq!((agenda.alerts.len(), agenda.dropped, agenda.alerts[0].kind), (ALERTS_MAX, 1, AlertKind::Question));
+        agenda.postpone(&agenda.alerts.clone(), NOW);
+        agenda.apply(r#"{"type":"run.failed","id":"newest"}"#, NOW + 1);
+        assert_eq!((agenda.alerts.len(), &*agenda.alerts[0].id), (ALERTS_MAX, "newest"));
     }
 }

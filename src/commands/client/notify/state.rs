@@ -72,7 +72,9 @@ impl StateFile {
         let json = simd_json::to_vec(&saved).map_err(io::Error::other)?;
         let mut next = path.as_os_str().to_owned();
         next.push(".next");
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&next);
+        // A file that is left over would keep its permissions.
+        let _usually_missing = fs::remove_file(&next);
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next);
         file.and_then(|mut file| file.write_all(&json)).and_then(|()| fs::rename(&next, path)).map_err(|error| {
             let path = path.display();
             io::Error::other(format!("cannot save progress to {path}: {error}; its directory must be writable"))
@@ -87,7 +89,10 @@ fn read(path: &Path) -> io::Result<Option<SavedNotifyState<'static>>> {
     match File::open(path).and_then(|file| text::read(file, FILE_BYTES_MAX)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(&error.to_string())),
-        Ok(json) if json.is_empty() => Ok(None),
+        Ok(json) if json.is_empty() => {
+            notice(&format!("{} is empty, as after a power failure; reporting only new events", path.display()));
+            Ok(None)
+        }
         Ok(json) => simd_json::from_slice::<SavedNotifyState<'static>>(&mut json.into_bytes())
             .ok()
             .filter(|saved| saved.version == VERSION)
