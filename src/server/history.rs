@@ -69,9 +69,10 @@ fn import_snapshot(
         let events = import::import(database, &relays, now_ms())?;
         if events > 0 {
             tracing::info!(events, "snapshot imported into the history");
+            // An empty snapshot, as a relay with a history writes it, does not replace the copy that a crash has left.
+            snapshot::remove_copies(path);
         }
         snapshot::remove(path)?;
-        snapshot::remove_copies(path);
     }
     Ok(())
 }

@@ -4,6 +4,10 @@ use rusqlite::{Connection, OptionalExtension};
 
 /// Makes every cursor of the original get a gap notice from the copy, which lacks whatever the original stores later.
 pub(in crate::store) fn mark_copy(copy: &Connection) -> rusqlite::Result<()> {
+    // A first start that failed leaves a file without tables.
+    if !copy.column_exists(None, "state", "last_arrival")? {
+        return Ok(());
+    }
     let select = "SELECT first_arrival FROM segment ORDER BY first_arrival DESC LIMIT 1";
     if let Some(first) = copy.query_row(select, [], |row| row.get::<_, i64>(0)).optional()? {
         let newest = format!("(SELECT coalesce(max(arrival), 0) FROM event_{first})");

@@ -10,6 +10,8 @@ use super::rows::{HistoryResult, StoredSession};
 
 /// The events that one commit overwrites, which limits the growth of the write-ahead log.
 const STEP_EVENTS: u32 = if cfg!(test) { 3 } else { 512 };
+/// A commit also ends once it has overwritten this many bytes of events.
+const STEP_EVENT_BYTES: i64 = 2 << 20;
 /// How many failed erasures are remembered.
 const HALF_ERASED_MAX: usize = 16;
 
@@ -17,11 +19,11 @@ impl HistoryDatabase {
     /// Erases a session. Returns whether it had stored events. After an error, part of it may be left.
     pub(crate) fn erase(&mut self, name: &str) -> HistoryResult<bool> {
         let session = self.read(|database| database.session(name))?;
+        let is_repeated = self.half_erased.extract_if(.., |other| **other == *name).count() > 0;
         if session.is_none() && !self.has_remains {
-            return Ok(false);
+            return Ok(is_repeated);
         }
         self.has_remains = true;
-        let is_repeated = self.half_erased.extract_if(.., |other| **other == *name).count() > 0;
         let had_events = is_repeated || session.as_ref().is_some_and(|session| session.events > 0);
         let result = self.erase_stored(name, session.as_ref());
         if result.is_ok() {
@@ -65,10 +67,17 @@ impl HistoryDatabase {
             done = self.write(|database| {
                 database.record_loss(session.last_arrival);
                 let places = database.places(session, PlaceOrder::After(done), i64::MAX, STEP_EVENTS)?;
+                let mut bytes = 0;
                 for place in &places {
                     let Some((first, _)) = database.segments.range(..=place.arrival).next_back() else { continue };
                     let update = format!("UPDATE event_{first} SET json = zeroblob(length(json)) WHERE arrival = ?1");
                     database.connection.prepare_cached(&update)?.execute([place.arrival.cast_signed()])?;
+                    let select = format!("SELECT coalesce(sum(length(json)), 0) FROM event_{first} WHERE arrival = ?1");
+                    let mut select = database.connection.prepare_cached(&select)?;
+                    bytes += select.query_row([place.arrival.cast_signed()], |row| row.get::<_, i64>(0))?;
+                    if bytes >= STEP_EVENT_BYTES {
+                        return Ok(Some(place.key()));
+                    }
                 }
                 Ok(places.last().map(|place| place.key()))
             })?;

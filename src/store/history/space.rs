@@ -17,7 +17,8 @@ impl HistoryDatabase {
     fn has_room(&self, bytes: u64) -> bool {
         let Some(free) = self.directory.free_bytes() else { return true };
         let (log, file) = (self.directory.file_bytes(LOG_FILE), self.directory.file_bytes(HISTORY_FILE));
-        let removal = (self.limits.segment_bytes() + STEP_BYTES).min(file + log + bytes);
+        // Dropping a segment logs all of its pages, which can be half empty.
+        let removal = (2 * self.limits.segment_bytes() + STEP_BYTES).min(file + log + bytes);
         free >= log + 2 * bytes + removal + COMMIT_BYTES
     }
 

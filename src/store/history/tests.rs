@@ -215,3 +215,32 @@ fn an_erasure_that_a_reader_blocks_is_reported_when_it_is_repeated() {
     assert_eq!([database.erase("s"), database.erase("s")], [Ok(true), Ok(false)]);
     assert_eq!(memchr::memmem::find(&directory.contents(), b"secret"), None);
 }
+
+#[test]
+fn an_erasure_is_reported_when_another_one_has_finished_it() {
+    let directory = TemporaryDirectory::new();
+    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    append(&mut database, "a", 0, "secret", 0).unwrap();
+    append(&mut database, "b", 0, "secret", 0).unwrap();
+    let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
+    reader.execute_batch("BEGIN; SELECT * FROM state").unwrap();
+    assert!(database.erase("a").is_err());
+    drop(reader);
+    assert_eq!(["b", "a", "a"].map(|name| database.erase(name)), [Ok(true), Ok(true), Ok(false)]);
+}
+
+#[test]
+fn large_events_are_erased_in_several_commits() {
+    let directory = TemporaryDirectory::new();
+    let mut database = HistoryDatabase::open(&directory.0, RetentionLimits { bytes: 1 << 30, ..LIMITS }).unwrap();
+    for seq in 0..4 {
+        append(&mut database, "s", seq, &"secret".repeat(200_000), 0).unwrap();
+    }
+    assert_eq!(database.erase("s"), Ok(true));
+    assert_eq!(memchr::memmem::find(&directory.contents(), b"secret"), None);
+}
+
+#[test]
+fn a_database_without_tables_can_be_backed_up() {
+    assert_eq!(super::backup::mark_copy(&Connection::open_in_memory().unwrap()), Ok(()));
+}

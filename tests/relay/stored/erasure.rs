@@ -72,7 +72,10 @@ fn a_loaded_snapshot_that_was_not_imported_stays_until_an_erasure() {
     let snapshots = scratch_directory("snapshot");
     let path = snapshots.join("snapshot");
     fs::write(snapshots.join("snapshot.read"), SECRET).unwrap();
-    let relay = start(&scratch("history"), 2, &[("AEP_SNAPSHOT", path.to_str().unwrap())]);
+    let directory = scratch("history");
+    let start = || start(&directory, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap())]);
+    assert!(start().term().success());
+    let relay = start();
     assert!(is_in_files(&snapshots, SECRET));
     erase(&relay, SESSION);
     wait_until("the loaded snapshot is deleted", || !is_in_files(&snapshots, SECRET));
