@@ -162,17 +162,30 @@ impl WriteQueue {
         self.bytes = self.bytes.saturating_sub(taken);
         let had_head = self.head_left > 0;
         self.head_left = self.head_left.saturating_sub(u32::try_from(taken).unwrap_or(u32::MAX));
-        let mut left = self.sent as usize + taken;
+        let left = self.sent as usize + taken;
         self.sent = 0;
+        // Nearly every write to a consumer ends the queue's only slice.
+        if left > 0 && left == self.first.len as usize && self.backlog.is_none() && self.more.is_empty() {
+            blocks.release(std::mem::take(&mut self.first));
+        } else if !self.pop_sent(blocks, left) {
+            return;
+        }
+        self.shrink(if had_head { 0 } else { SLICES_KEPT });
+    }
+
+    /// Removes the pieces that the first `left` bytes cover, and records how much of the next is sent. Returns whether
+    /// no piece remains.
+    #[inline(never)]
+    fn pop_sent(&mut self, blocks: &mut Blocks, mut left: usize) -> bool {
         while let Some(len) = self.front_len() {
             if left < len as usize {
                 self.sent = left as u32;
-                return;
+                return false;
             }
             left -= len as usize;
             self.pop_front(blocks);
         }
-        self.shrink(if had_head { 0 } else { SLICES_KEPT });
+        true
     }
 
     /// Drops the unsent bytes, except the rest of a partly sent message or of an HTTP head. If `message_len` cannot
