@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tracing::{info, warn};
@@ -17,8 +17,8 @@ use super::jwt::TokenFault;
 use super::keys::JwtKey;
 use super::policy::KeyLookup;
 use super::{Authority, QUEUE_FULL, QUEUE_MAX, Verification, VerifyJob, jwks};
-use crate::base::time::whole_ms;
 use crate::engine::spawn;
+use crate::ops::clock::now_ms;
 use crate::ops::scoped::RemoteKeys;
 
 /// The minimum time between lookups.
@@ -186,9 +186,4 @@ impl KeyRefresher {
         };
         self.refresh_at = Instant::now() + interval;
     }
-}
-
-/// Returns the time in milliseconds since 1970.
-pub(super) fn now_ms() -> u64 {
-    whole_ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }

@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex};
 use crossbeam_channel::{Sender, bounded};
 
 use super::policy::AccessPolicy;
-use super::refresh::{RefreshHandle, now_ms};
+use super::refresh::RefreshHandle;
 use super::{Authority, QUEUE_FULL, QUEUE_MAX, VerifyJob, lock};
 use crate::engine::spawn;
+use crate::ops::clock::now_ms;
 
 /// The queue of the verifying thread, and the threads that fetch keys. They all end when this is dropped.
 #[derive(Debug)]

@@ -3,6 +3,7 @@
 //! This layer does not depend on the engine or the protocols; `server` passes the settings to them.
 
 pub mod auth;
+pub(crate) mod clock;
 pub mod config;
 pub(crate) mod hosts;
 pub(crate) mod https;

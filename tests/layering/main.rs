@@ -33,6 +33,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "wire",
             "base",
             "limits",
+            "ops::clock",
             "ops::https",
             "ops::metrics",
             "ops::renewable",
@@ -91,9 +92,10 @@ const HOMES: &[(&[&str], &[&str])] = &[
         ],
     ),
     (
-        &["SystemTime::now"],
+        &["SystemTime::now", "clock::now_ms"],
         &[
             "auth/refresh.rs",
+            "auth/verifier.rs",
             "commands/jwt.rs",
             "engine/clock.rs",
             "ops/",

@@ -16,11 +16,12 @@ use std::time::{Duration, Instant};
 
 use super::content::ContentPolicy;
 use super::mapping::{DraftEvent, json, text_of};
-use super::session::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles, now_ms};
+use super::session::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
 use super::{HookResult, POLL_INTERVAL, answer, watchdog};
 use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
+use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 

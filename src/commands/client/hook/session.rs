@@ -13,7 +13,7 @@ use std::io::{self, Read};
 use std::mem;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -24,6 +24,7 @@ use super::files::{self, try_lock};
 use super::mapping::{DraftEvent, HookInput, json};
 use super::{HookResult, origin};
 use crate::commands::client::{compose, notice};
+use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
 pub(super) use questions::{OpenQuestion, QuestionEnd, QuestionStage};
@@ -124,12 +125,6 @@ impl SessionFiles {
             }
         }
     }
-}
-
-/// Returns the Unix time in milliseconds.
-pub(super) fn now_ms() -> u64 {
-    let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -5,7 +5,8 @@
 
 use std::collections::HashMap;
 
-use super::alert::{Alert, AlertKind, attribute, excludes_relay, milliseconds, parse_time_ms, shown_name};
+use super::alert::{Alert, AlertKind, attribute, excludes_relay, parse_time_ms, shown_name};
+use crate::base::time::whole_ms;
 use crate::commands::client::attributes::{EventAttributes, attribute_text};
 use crate::commands::client::notice;
 use crate::commands::client::tail::positions::session_key;
@@ -172,7 +173,7 @@ impl Agenda {
     }
 
     fn is_old(&self, began_ms: u64, now_ms: u64) -> bool {
-        now_ms.saturating_sub(began_ms) > milliseconds(self.command.max_age)
+        now_ms.saturating_sub(began_ms) > whole_ms(self.command.max_age)
     }
 
     /// Drops the alerts that are older than `--max-age`, and logs every alert that was dropped unreported.

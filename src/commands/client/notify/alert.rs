@@ -1,14 +1,14 @@
 //! One question or ended run that `notify` reports.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::base::time::whole_ms;
 use crate::commands::client::attributes::{EventAttributes, attribute_text};
 use crate::commands::terminal::printable;
 use crate::ops::config::{NotifyCommand, NotifyFormat};
 use crate::wire::json::{Kind, Value, value_at};
+use crate::wire::rfc3339;
 
 /// Maximum bytes of an agent's or a session's name in a message. A longer name is truncated.
 const NAME_BYTES_MAX: usize = 80;
@@ -98,7 +98,7 @@ impl Alert {
             detail: detail.map(|detail| shown(&attribute_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
             began_ms,
-            due_ms: began_ms + if kind.is_question() { milliseconds(command.after) } else { 0 },
+            due_ms: began_ms + if kind.is_question() { whole_ms(command.after) } else { 0 },
             expires_ms: expires_ms.filter(|_| kind.is_question()),
             needs_hold: kind == AlertKind::Question && member("needs_hold").is_some_and(|hold| hold.kind == Kind::True),
             is_reported: false,
@@ -147,26 +147,7 @@ fn shown(text: &str, bytes_max: usize) -> String {
     if start.len() == text.len() && end == line.len() { line } else { format!("{}…", &line[..end]) }
 }
 
-/// Parses an RFC 3339 time with any offset.
+/// Parses an RFC 3339 time. A time before 1970 counts as invalid.
 pub(super) fn parse_time_ms(text: &str) -> Option<u64> {
-    let text = text.to_ascii_uppercase();
-    let (local, offset_minutes) = match text.strip_suffix('Z') {
-        Some(local) => (local, 0),
-        None => {
-            let (local, offset) = text.split_at_checked(text.len().checked_sub(6)?)?;
-            let (hours, minutes) = offset.strip_prefix(['+', '-'])?.split_once(':')?;
-            let minutes = hours.parse::<i64>().ok()? * 60 + minutes.parse::<i64>().ok()?;
-            (local, if offset.starts_with('-') { -minutes } else { minutes })
-        }
-    };
-    let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    milliseconds(local).checked_add_signed(-offset_minutes * 60_000)
-}
-
-pub(super) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, milliseconds)
-}
-
-pub(super) fn milliseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(rfc3339::unix_ms(text)?).ok()
 }

@@ -10,12 +10,12 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use ureq::http::Uri;
 
-use super::alert::now_ms;
 use super::message::HumanMessage;
 use crate::base::text;
 use crate::commands::client::backoff::Backoff;
 use crate::commands::client::notice;
 use crate::commands::http::{HttpClient, HttpSendError};
+use crate::ops::clock::now_ms;
 use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::ops::https;
 use crate::ops::relay_url::RelayUrl;

@@ -6,10 +6,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{LockedSession, now_ms};
+use super::LockedSession;
+use crate::base::time::whole_ms;
 use crate::commands::client::hook::content::ContentFilter;
 use crate::commands::client::hook::mapping::{DraftEvent, HookInput, json};
 use crate::commands::client::hook::question::AgentQuestion;
+use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
 use crate::wire::json::ObjectWriter;
 
@@ -99,7 +101,7 @@ impl LockedSession<'_> {
             topic: input.topic(),
             subagent: input.subagent(),
             asked_ms: now,
-            expires_ms: now.saturating_add(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
+            expires_ms: now.saturating_add(whole_ms(wait)),
             answer: None,
             reason: String::new(),
         });
