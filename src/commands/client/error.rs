@@ -30,6 +30,12 @@ impl RelayRefusal {
         matches!(self.status, 408 | 429 | 500 | 502..=504)
     }
 
+    /// Returns whether a client that waits for its relay should try again. Some proxies answer 404 while the relay is
+    /// down. A wrong URL gets the same answer, so a 404 counts only if the caller `trusts_url`.
+    pub(super) fn is_outage(&self, trusts_url: bool) -> bool {
+        self.is_temporary() || (trusts_url && self.status == 404)
+    }
+
     /// Parses a response body or an error frame.
     pub(super) fn read(status: u16, text: &str) -> Self {
         let object = value_at(text.trim_start(), 0);

@@ -1,4 +1,4 @@
-//! `tail`: `--last` and `--no-follow`, with and without cursors.
+//! `tail`: `--last`, `--no-follow` and proxies, with and without cursors.
 
 use std::collections::BTreeSet;
 
@@ -11,25 +11,38 @@ fn timed(session: &str, seq: u64, second: u64) -> EventBuilder {
 
 /// Starts a proxy that hides the relay's extensions, as if it were another AEP relay.
 fn without_extensions(relay: &Relay) -> SocketAddr {
-    let (listener, relay) = (TcpListener::bind("127.0.0.1:0").unwrap(), relay.address());
+    let relay = relay.address();
+    start_proxy(move |line| {
+        (!["/.well-known", "/history", "cursor="].iter().any(|part| line.contains(part))).then_some(relay)
+    })
+}
+
+/// Starts a proxy that forwards each request to the address that `route` returns for its first line, or answers 404.
+fn start_proxy(route: impl Fn(&str) -> Option<SocketAddr> + Clone + Send + 'static) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let serve = move |mut client: TcpStream| -> std::io::Result<()> {
         let mut reader = BufReader::new(client.try_clone()?);
         let mut line = String::new();
         reader.read_line(&mut line)?;
-        if ["/.well-known", "/history", "cursor="].iter().any(|part| line.contains(part)) {
+        let Some(relay) = route(&line) else {
             reader.lines().map_while(Result::ok).find(String::is_empty);
             return client.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-        }
+        };
         // One request per connection, so that each is inspected.
         let mut server = TcpStream::connect(relay)?;
-        write!(server, "{line}Connection: close\r\n")?;
+        write!(server, "{line}{}", if line.contains("/socket") { "" } else { "Connection: close\r\n" })?;
         let mut upstream = server.try_clone()?;
         thread::spawn(move || std::io::copy(&mut reader, &mut upstream));
-        std::io::copy(&mut server, &mut client)?;
+        let _reset = std::io::copy(&mut server, &mut client);
         client.shutdown(std::net::Shutdown::Both)
     };
-    thread::spawn(move || listener.incoming().flatten().for_each(|client| drop(thread::spawn(move || serve(client)))));
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let serve = serve.clone();
+            thread::spawn(move || serve(client));
+        }
+    });
     address
 }
 
@@ -134,4 +147,66 @@ fn a_tail_without_cursors_resumes_by_position_after_a_restart() {
     relay.publish(&sent[1..]);
     tail.wait_for(4);
     assert_eq!(tail.lines().iter().collect::<BTreeSet<_>>(), sent.iter().collect());
+}
+
+#[test]
+fn tail_keeps_its_cursor_through_a_restart_behind_a_proxy_that_answers_404() {
+    // With one 404, the relay returns between the request for its capabilities and the subscription.
+    for (transport, refusals) in [(&[][..], 1), (&[], 4), (&["--ws"], 4)] {
+        let directory = scratch_directory("tail-history");
+        let start = || {
+            Relay::start(|options| {
+                options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display());
+            })
+        };
+        let mut relay = start();
+        // The relay's address, and the number of requests that get 404 first.
+        let upstream = Arc::new(Mutex::new((relay.address(), 0_u32)));
+        let shared = Arc::clone(&upstream);
+        let proxy = start_proxy(move |_| {
+            let (address, refusals) = &mut *shared.lock().unwrap();
+            let is_up = *refusals == 0;
+            *refusals = refusals.saturating_sub(1);
+            is_up.then_some(*address)
+        });
+        let tail = Running::start(client(proxy, None, &[&["tail"], transport].concat()));
+        wait_until("tail has subscribed", || relay.count("subscribers") == 1);
+        let sent = [event("old", 0).build(), event("new", 0).build()];
+        relay.publish(&sent[..1]);
+        tail.wait_for(1);
+
+        // The proxy holds requests until the new relay has an event that only a cursor can find.
+        let mut held = upstream.lock().unwrap();
+        relay.term();
+        let relay = start();
+        relay.publish(&sent[1..]);
+        *held = (relay.address(), refusals);
+        drop(held);
+        tail.wait_for(2);
+        assert_eq!(tail.lines(), sent);
+    }
+}
+
+#[test]
+fn tail_fails_if_its_first_request_gets_404() {
+    let mut tail = Running::start(client(start_proxy(|_| None), None, &["tail"]));
+    assert_eq!(tail.status(), Some(1));
+    tail.wait_for_notice("status 404");
+}
+
+#[test]
+fn tail_continues_by_position_if_its_relay_returns_without_cursors() {
+    let (mut first, second) = (Relay::plain(), Relay::plain());
+    let upstream = Arc::new(Mutex::new(first.address()));
+    let shared = Arc::clone(&upstream);
+    let tail = Running::start(client(start_proxy(move |_| Some(*shared.lock().unwrap())), None, &["tail"]));
+    wait_until("tail has subscribed", || first.count("subscribers") == 1);
+    let sent = numbered("s", 0..2);
+    first.publish(&sent[..1]);
+    tail.wait_for(1);
+    second.publish(&sent);
+    *upstream.lock().unwrap() = without_extensions(&second);
+    first.term();
+    tail.wait_for(2);
+    assert_eq!(tail.lines(), sent);
 }

@@ -63,7 +63,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             // A hook has asked while the connection was closing.
             continue;
         };
-        let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_temporary());
+        let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
         let lost = *listener.lost.get_or_insert_with(Instant::now);
         let is_over = is_final || lost.elapsed() > RECONNECT_TIME.max(command.timeout);
         let mut session = files.lock(false)?;

@@ -52,10 +52,7 @@ pub(super) fn run(
         let (why, retry) = match follower.attempt().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
             Ok(why) => (why.to_owned(), follower.retry.take()),
             Err(Ok(LinkError::Failed(why))) => (why, follower.retry.take()),
-            // Some proxies answer 404 while the relay is down.
-            Err(Ok(LinkError::Refused(refusal)))
-                if refusal.is_temporary() || (follower.is_checked && refusal.status == 404) =>
-            {
+            Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(follower.is_checked) => {
                 (format!("the relay refused the request: {refusal}"), refusal.retry_after)
             }
             Err(Ok(error)) => return Err(error.into()),

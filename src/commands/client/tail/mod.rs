@@ -106,7 +106,7 @@ impl TailRun<'_, '_> {
                 {
                     continue;
                 }
-                Err(Ok(LinkError::Refused(refusal))) if refusal.is_temporary() => {
+                Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(self.was_connected) => {
                     (format!("the relay refused the request: {refusal}"), refusal.retry_after)
                 }
                 Err(Ok(LinkError::Failed(why))) => (why, None),
@@ -131,7 +131,7 @@ impl TailRun<'_, '_> {
     /// Connects, and prints events until the feed ends.
     fn attempt(&mut self) -> FeedResult {
         // `--raw` shows the stream that the protocol defines.
-        let has_cursors = !self.is_raw && self.subscription.offers_cursors()?;
+        let has_cursors = !self.is_raw && self.offers_cursors()?;
         if !has_cursors {
             self.follower.set_cursor(None, false);
         }
@@ -154,6 +154,18 @@ impl TailRun<'_, '_> {
             (false, false, 0) => Ok(self.follower.read(&mut self.subscription.replay()?, &mut |_| true)?),
             (false, false, _) => self.replay_positions(),
         }
+    }
+
+    /// Returns whether the relay offers cursors. A proxy's 404 during an outage looks like a relay without them, so a
+    /// cursor is given up only if the answer is the same after the relay has accepted a subscription.
+    fn offers_cursors(&self) -> Result<bool, LinkError> {
+        let subscription = &self.subscription;
+        let has_cursors = subscription.offers_cursors()?;
+        if has_cursors || self.follower.cursor().is_none() {
+            return Ok(has_cursors);
+        }
+        drop(if subscription.ws { subscription.socket(None) } else { subscription.stream("") }?);
+        subscription.offers_cursors()
     }
 
     fn print_latest(&mut self, count: u64, has_cursors: bool) -> Result<(), Box<dyn Error>> {

@@ -64,10 +64,9 @@ impl EventBacklog {
         let started = Instant::now();
         while !self.events()?.is_empty() {
             let Err(error) = self.send(link, DEFAULT_TIMEOUT.max(timeout), None) else { continue };
-            // Some proxies answer 404 while the relay is down.
-            let is_not_found =
-                matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if refusal.status == 404);
-            if !is_not_found && !error.downcast_ref().is_some_and(is_temporary) {
+            let is_outage =
+                matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if refusal.is_outage(true));
+            if !is_outage && !error.downcast_ref().is_some_and(is_temporary) {
                 return Err(error);
             }
             // Unlike another attempt, this request reads no file and leaves no events in a frozen relay's queue.
