@@ -135,6 +135,13 @@ impl Agenda {
                 || (kind == "attention.timeout" && TERMINAL_AGENTS.contains(&&*attrs.agent)));
         let differ = |one: &str, other: &str| !one.is_empty() && !other.is_empty() && one != other;
         let call = if kind == "tool.requested" || attrs.cause.is_empty() { &attrs.id } else { &attrs.cause };
+        // Qwen Code asks before it announces a call. A call ends one such wait: the oldest of those that fit it best.
+        let unlinked = self.alerts.iter().filter(|alert| {
+            let is_unlinked = is_affected(alert) && alert.kind == AlertKind::HandedOver && alert.call.is_empty();
+            is_unlinked && kind.starts_with("tool.") && epoch == alert.epoch && !differ(&run, &alert.run)
+        });
+        let best = unlinked.rev().max_by_key(|alert| alert.likeness(&subject, attrs.data));
+        let ended = best.filter(|_| self.closing_calls.is_new(&attrs.session, call)).map(|alert| alert.key.clone());
         let (count, mut has_moved) = (self.alerts.len(), false);
         self.alerts.retain_mut(|alert| match kind {
             _ if !is_affected(alert) || epoch < alert.epoch => true,
@@ -151,8 +158,7 @@ impl Agenda {
             }
             // Subagents and parallel calls continue while one call waits.
             _ if alert.kind != AlertKind::HandedOver || differ(&run, &alert.run) => true,
-            // Qwen Code asks before it announces a call, so each call can account for only one question.
-            _ if alert.call.is_empty() && kind.starts_with("tool.") => !self.closing_calls.is_new(&attrs.session, call),
+            _ if alert.call.is_empty() && kind.starts_with("tool.") => ended.as_ref() != Some(&alert.key),
             "tool.requested" | "run.started" | "delegation.subagent.stopped" => false,
             _ => !kind.starts_with("tool.") || differ(&attrs.cause, &alert.call),
         });
@@ -318,6 +324,28 @@ mod tests {
         assert_eq!(due(&agenda(FeedPhase::Live, &events)), [AlertKind::HandedOver]);
         events.push(r#""type":"tool.requested","id":"c2""#);
         assert!(due(&agenda(FeedPhase::Live, &events)).is_empty());
+    }
+
+    #[test]
+    fn a_tool_call_ends_the_wait_that_names_its_tool_and_command() {
+        let waits = [("shell", "ls -l\\nWorking directory: ~"), ("shell", "ls (List files)"), ("edit", "a.txt")];
+        let asked = waits.iter().enumerate().flat_map(|(id, (tool, request))| {
+            let data = format!(r#"{{"prompt":"Permission requested: {tool} — {request}"}}"#);
+            let ask = format!(r#""type":"attention.requested","id":"{id}","subject":"{tool}","data":{data}"#);
+            [ask, TIMEOUT.replace(r#""q""#, &format!(r#""{id}""#))]
+        });
+        let asked: Vec<String> = asked.collect();
+        for (tool, data, waiting) in [
+            ("shell", r#"{"args_redacted":{"command":"ls"}}"#, ["0", "2"]),
+            ("shell", r#"{"args":{"command":"ls -l"}}"#, ["1", "2"]),
+            ("edit", "{}", ["0", "1"]),
+            ("shell", "{}", ["1", "2"]),
+        ] {
+            let call = format!(r#""type":"tool.requested","id":"c","subject":"{tool}","data":{data}"#);
+            let events: Vec<&str> = asked.iter().chain([&call]).map(String::as_str).collect();
+            let agenda = agenda(FeedPhase::Live, &events);
+            assert_eq!(agenda.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), waiting, "{call}");
+        }
     }
 
     #[test]

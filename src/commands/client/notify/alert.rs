@@ -14,6 +14,8 @@ use crate::wire::rfc3339;
 const NAME_BYTES_MAX: usize = 80;
 /// Maximum bytes of a prompt, error or summary in a message. Longer text is truncated.
 const DETAIL_BYTES_MAX: usize = 400;
+/// Maximum bytes of a permission request that are compared with a tool call. The rest is ignored.
+const REQUEST_BYTES_MAX: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -46,6 +48,13 @@ pub(super) struct Alert {
     pub(super) run: String,
     /// The id of the tool call that a question is about.
     pub(super) call: String,
+    /// The tool that a question is about.
+    #[serde(default)]
+    pub(super) tool: String,
+    /// The start of a hook's permission request, from its command or path on. It is content that `--capture` may not
+    /// allow, so it is neither sent nor saved.
+    #[serde(skip)]
+    pub(super) request: String,
     pub(super) epoch: u64,
     /// The agent and the session, ready to be shown.
     pub(super) who: String,
@@ -86,6 +95,8 @@ impl Alert {
             parse_time_ms(&attrs.time).map_or(expiry, |time| began_ms.saturating_add(expiry.saturating_sub(time)))
         });
         let session = name.map_or_else(|| shown_name(&attrs.session), str::to_owned);
+        let prompt = member("prompt").map(attribute_text).unwrap_or_default();
+        let request = prompt.split_once(" — ").map_or("", |(_, request)| request);
         Self {
             key: event_key(text),
             kind,
@@ -93,6 +104,8 @@ impl Alert {
             session: attrs.session.to_string(),
             run: attribute(text, "run"),
             call: attrs.cause.to_string(),
+            tool: attribute(text, "subject"),
+            request: request[..request.floor_char_boundary(REQUEST_BYTES_MAX)].to_owned(),
             epoch: attrs.position.map_or(0, |position| position.epoch),
             who: format!("{} in {session}", shown_name(&attrs.agent)),
             detail: detail.map(|detail| shown(&attribute_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
@@ -110,9 +123,25 @@ impl Alert {
         self.expires_ms.is_some_and(|expiry| expiry <= now_ms)
     }
 
+    /// Rates how well a tool event fits this question: by its tool, and then by its command or path.
+    pub(super) fn likeness(&self, tool: &str, data: Option<Value<'_>>) -> (bool, bool) {
+        let arguments = data.and_then(|data| data.member("args").or_else(|| data.member("args_redacted")));
+        let main =
+            arguments.and_then(|arguments| arguments.member("command").or_else(|| arguments.member("file_path")));
+        let is_quoted = main.map(attribute_text).is_some_and(|main| {
+            let rest = self.request.strip_prefix(&main[..main.floor_char_boundary(REQUEST_BYTES_MAX)]);
+            // A description in parentheses or further lines may follow.
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('\n') || rest.starts_with(" ("))
+        });
+        (self.tool == tool, is_quoted)
+    }
+
     /// Returns the bytes of the fields whose length an agent controls.
     pub(super) fn bytes(&self) -> usize {
-        [&self.id, &self.session, &self.run, &self.call, &self.event].into_iter().map(String::len).sum()
+        [&self.id, &self.session, &self.run, &self.call, &self.tool, &self.request, &self.event]
+            .into_iter()
+            .map(String::len)
+            .sum()
     }
 }
 
