@@ -5,7 +5,9 @@ mod backlog;
 mod holds;
 mod install;
 mod mapping;
+mod proxy;
 mod questions;
+mod refusals;
 mod team;
 
 use std::fs;

@@ -2,16 +2,17 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use super::proxy::Proxy;
 use super::team::team_setup;
 use super::*;
 
-const KEPT: &str = "unsent events are kept";
+pub(super) const KEPT: &str = "unsent events are kept";
 
-fn call(number: usize) -> Value {
+pub(super) fn call(number: usize) -> Value {
     hook("PreToolUse", json!({"tool_name": "Bash", "tool_use_id": number.to_string()}))
 }
 
-fn in_session(session: &str, mut input: Value) -> Value {
+pub(super) fn in_session(session: &str, mut input: Value) -> Value {
     input["session_id"] = session.into();
     input
 }
@@ -30,7 +31,7 @@ fn backlog_file(events: impl Iterator<Item = String>) -> String {
     format!("aep-relay hook backlog 1\n{}", lines.collect::<String>())
 }
 
-fn sequence_numbers(events: &[Value]) -> Vec<u64> {
+pub(super) fn sequence_numbers(events: &[Value]) -> Vec<u64> {
     events.iter().map(|event| event["seq"].as_u64().unwrap()).collect()
 }
 
@@ -59,6 +60,7 @@ fn concurrent_hooks_send_the_backlog_once_and_in_order_also_for_sessions_that_ha
     setup.run(&hook("Stop", json!({})), &[]);
     let received: Vec<Value> = (0..=16).map(|_| live.message().json()).collect();
     assert_eq!(sequence_numbers(&received), Vec::from_iter(0..=16));
+    wait_until("the other session is sent", || setup.backlog().is_none());
     let ended: Vec<Value> = setup.events().into_iter().filter(|event| event["session"] == "ended").collect();
     assert_eq!((sequence_numbers(&ended), setup.backlog()), (vec![0, 1, 2], None));
 }
@@ -111,6 +113,7 @@ fn a_full_backlog_drops_its_oldest_events_and_reports_how_many() {
 
     setup.restart(|_| {});
     setup.run(&call(2), &[]);
+    wait_until("the other session is sent", || setup.backlog().is_none());
     let (old, own): (Vec<Value>, Vec<Value>) = setup.events().into_iter().partition(|event| event["session"] == "old");
     assert_eq!(sequence_numbers(&old), Vec::from_iter(33..128));
     assert_eq!(own[0]["data"], json!({"error": {"type": "backlog_full"}, "code": "hook-events-lost", "count": 33}));
@@ -172,15 +175,15 @@ fn events_and_questions_that_cannot_be_stored_are_still_published() {
 
 #[test]
 fn a_question_whose_hook_gives_up_behind_the_backlog_arrives_expired() {
-    let mut setup = setup_with_backlog(1);
-    setup.restart(|_| {});
-    // The test stands in for a process that is slow to send the backlog.
-    let sender = fs::File::open(setup.backlog().unwrap().with_extension("sender")).unwrap();
-    sender.lock().unwrap();
+    let setup = Setup::new("codex");
+    let (proxy, stalled) = Proxy::stalling(&setup, "tool.requested");
+    let slow = setup.start(&call(0), &[&proxy.flag]);
+    let release = stalled.recv_timeout(DEADLINE).unwrap();
     let mut live = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.*"}"#)]);
-    assert_eq!(setup.start(&permission("ls"), &["--timeout=1s"]).finish()[0], "");
-    drop(sender);
-    setup.run(&call(1), &[]);
+    assert_eq!(setup.start(&permission("ls"), &[&proxy.flag, "--timeout=1s"]).finish()[0], "");
+    drop((release, stalled));
+    assert_eq!(slow.finish(), ["", ""]);
+    setup.run(&call(1), &[&proxy.flag]);
     let (question, end) = (live.message().json(), live.message().json());
     assert!(question["data"]["expires_at"].as_str().unwrap() <= question["time"].as_str().unwrap(), "{question}");
     assert_eq!(end["data"]["respond_via"], json!(["oob"]));
@@ -198,4 +201,24 @@ fn a_question_asked_during_an_outage_arrives_without_a_later_hook() {
         assert_eq!(setup.types().join(" "), expected);
         assert_eq!(setup.events().last().unwrap()["data"]["respond_via"], json!(["oob"]));
     }
+}
+
+#[test]
+fn a_hook_that_hangs_delays_neither_the_events_nor_the_questions_of_another_session() {
+    let setup = Setup::new("codex");
+    let (proxy, stalled) = Proxy::stalling(&setup, r#""session":"slow""#);
+    let slow = setup.start(&in_session("slow", call(0)), &[&proxy.flag, "--timeout=10m"]);
+    let release = stalled.recv_timeout(DEADLINE).unwrap();
+
+    setup.run(&call(0), &[&proxy.flag]);
+    let (waiting, question) = setup.ask(&permission("ls"), &[&proxy.flag]);
+    setup.answer(&question, &json!({"option": "allow"}));
+    assert_eq!(waiting.output()["decision"]["behavior"], "allow");
+    assert!(setup.events().iter().all(|event| event["session"] == "s"));
+
+    drop((release, stalled));
+    assert_eq!(slow.finish(), ["", ""]);
+    let directory = setup.home.0.join(".local/state/aep-relay/backlog");
+    let is_lock = |file: fs::DirEntry| file.path().extension().is_some_and(|name| name == "sender");
+    wait_until("no session's lock file is left", || !fs::read_dir(&directory).unwrap().flatten().any(is_lock));
 }

@@ -1,13 +1,14 @@
 //! The file that keeps events until the relay has accepted them.
 //!
-//! All sessions of one agent, relay and session prefix share a backlog, so any later hook can send the last events of
+//! All sessions of one agent, relay and session prefix share a backlog, so any later hook finds the last events of
 //! a session that has ended. An event is stored before it is sent, because its hook can be ended at any moment.
 //!
 //! The first line names the format's version. Every other line holds an event's CRC-32 in hex, a space and the event.
 //! The file is only appended to, replaced by a rename or removed, always under a lock that is never held during a
-//! request. `backlog/sender.rs` publishes the events.
+//! request. `delivery.rs` publishes the events.
 
-mod sender;
+mod drain;
+mod lock;
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -16,9 +17,12 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use super::content::short_hash;
+use super::mapping::text_of;
 use super::{HookResult, files};
 use crate::base::text::UTF8_BOM;
 use crate::ops::config::HookCommand;
+use crate::wire::json::value_at;
+pub(super) use lock::SendingLock;
 
 const FORMAT: &str = "aep-relay hook backlog ";
 const VERSION: u32 = 1;
@@ -87,11 +91,25 @@ impl EventBacklog {
         file.write_all_at(text.as_bytes(), length).inspect_err(|_| drop(undo()))
     }
 
-    /// Returns the intact events, oldest first.
-    pub(super) fn events(&self) -> io::Result<Vec<String>> {
+    /// Passes the intact events to `select`, oldest first, and collects what it returns.
+    fn select<T>(&self, mut select: impl FnMut(&str) -> Option<T>) -> io::Result<Vec<T>> {
         let bytes = self.lock().and_then(|_lock| self.bytes())?;
         let Ok(lines) = BacklogLine::parse_all(&bytes) else { return Ok(Vec::new()) };
-        Ok(lines.iter().filter_map(|line| Some(line.event?.1.to_owned())).collect())
+        Ok(lines.iter().filter_map(|line| select(line.event?.1)).collect())
+    }
+
+    /// Returns a session's events, oldest first.
+    pub(super) fn events(&self, session: &str) -> io::Result<Vec<String>> {
+        self.select(|event| (session_of(event) == session).then(|| event.to_owned()))
+    }
+
+    /// Returns each session with its oldest event.
+    fn oldest_events(&self) -> io::Result<Vec<(String, String)>> {
+        let mut seen = HashSet::new();
+        self.select(|event| {
+            let session = session_of(event);
+            seen.insert(session.clone()).then(|| (session, event.to_owned()))
+        })
     }
 
     /// Removes events. Damaged lines stay, so that [`Self::repair`] reports them.
@@ -180,6 +198,11 @@ impl EventBacklog {
         let written = file.set_len(0).and_then(|()| file.write_all(&bytes));
         written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))
     }
+}
+
+/// Returns an event's session, or "" if it has none.
+pub(super) fn session_of(event: &str) -> String {
+    value_at(event, 0).and_then(|event| text_of(event, "session")).unwrap_or_default()
 }
 
 fn line_of(event: &str) -> String {

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::probe::{self, TokenVerdict};
 use super::settings::AgentSettings;
-use super::{HookResult, agents, user_directory};
+use super::{HookResult, agents, listener, user_directory};
 use crate::base::text;
 use crate::commands::client::notice;
 use crate::commands::terminal::printable;
@@ -81,7 +81,7 @@ pub(super) fn install(command: &HookCommand, flags: &[String], config: &Config) 
 fn check_token(command: &HookCommand, config: &Config, file: &TokenFile) -> HookResult<bool> {
     let token = config.token.clone().or_else(|| file.token());
     let url = &command.url;
-    match probe::check_token(command, config, token.as_ref())? {
+    match probe::check_token(command, config, token.as_ref(), listener::hello(command.agent, "install"))? {
         TokenVerdict::Accepted(limitations) => {
             limitations.iter().for_each(|limitation| notice(&format!("warning: {limitation}")));
             return Ok(true);

@@ -15,6 +15,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::content::ContentPolicy;
+use super::delivery::BacklogDelivery;
 use super::mapping::{DraftEvent, json, text_of};
 use super::session::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
 use super::{HookResult, POLL_INTERVAL, answer, watchdog};
@@ -87,7 +88,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
     drop(session);
     // After an outage the agent waits at its prompt, so no later hook would report that.
-    files.backlog().drain(&listener.link, command.timeout)
+    listener.delivery().drain()
 }
 
 /// Returns the first frame of a connection that receives answers.
@@ -130,6 +131,10 @@ struct AnswerListener<'a> {
 }
 
 impl AnswerListener<'_> {
+    fn delivery(&self) -> BacklogDelivery<'_> {
+        BacklogDelivery { backlog: self.files.backlog(), link: &self.link, command: self.command, policy: &self.policy }
+    }
+
     /// Connects, serves until no question is open, and closes the connection.
     fn serve(&mut self) -> HookResult<()> {
         let mut socket = self.link.socket_with(&hello(self.command.agent, &self.files.key))?;
@@ -155,8 +160,8 @@ impl AnswerListener<'_> {
         }
     }
 
-    /// Updates the questions and handles the commands. Publishes the backlog, the `repeated` questions that are still
-    /// open, and the new events. Only the backlog is posted, because the others must claim the session.
+    /// Updates the questions and handles the commands. Publishes the session's backlog, the `repeated` questions that
+    /// are still open, and the new events. Only the backlog is posted, because the others must claim the session.
     fn publish_changes(
         &mut self,
         socket: &mut RelaySocket,
@@ -164,14 +169,14 @@ impl AnswerListener<'_> {
         repeated: &[String],
     ) -> HookResult<()> {
         let (files, timeout) = (self.files, self.command.timeout);
-        let sender = files.backlog().sender_within(timeout)?;
+        let sender = files.backlog().sender_within(&files.session, timeout)?;
         // A large backlog takes longer than a hook may, so a new question is published only if it is open afterwards.
         if files.lock(false)?.questions().iter().any(|open| open.stage == QuestionStage::Queued) {
-            sender.send(&self.link, &files.backlog().events().unwrap_or_default(), timeout)?;
+            self.delivery().send(&sender, &files.backlog().events(&files.session).unwrap_or_default(), timeout)?;
         }
         let mut session = files.lock(false)?;
         // Questions must work without a usable backlog. The hooks report what is wrong with it.
-        let earlier = files.backlog().events().unwrap_or_default();
+        let earlier = files.backlog().events(&files.session).unwrap_or_default();
         let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
         let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(id)?.event.clone())).collect();
         let published = self.update_questions(&mut session, accepts_answers);
@@ -181,7 +186,7 @@ impl AnswerListener<'_> {
         let new = session.save()?.events;
         drop(session);
         events.extend_from_slice(&new);
-        let sent = sender.send(&self.link, &earlier, timeout).and_then(|()| Ok(self.send(socket, &events)?));
+        let sent = self.delivery().send(&sender, &earlier, timeout).and_then(|_| Ok(self.send(socket, &events)?));
         if let Err(error) = sent {
             let mut session = files.lock(false)?;
             published.iter().for_each(|id| session.close_question(id, &QuestionEnd::Unreachable(&error.to_string())));

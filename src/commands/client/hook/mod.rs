@@ -2,18 +2,19 @@
 //!
 //! The agent starts one process per hook, so the processes of a session share a locked file (`session.rs`).
 //! `mapping.rs` and `question.rs` turn a hook into an event; `content.rs` and `redaction.rs` decide what it reveals.
-//! Events wait in `backlog.rs` until the relay has them. A relay routes a session's commands to one connection only, so
-//! one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the agent's
-//! settings, after `probe.rs` has tried the token. `agents.rs` holds what differs between agents.
+//! Events wait in `backlog.rs` until `delivery.rs` has sent them. A relay routes a session's commands to one connection
+//! only, so one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
+//! agent's settings, after `probe.rs` has tried the token. `agents.rs` holds what differs between agents.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
-//! Locks are taken in this order: the backlog's sender, the session, the backlog's file. Only the first is held during
-//! a request, so a relay that hangs cannot keep a hook from storing its event.
+//! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
+//! during a request, so a request that hangs neither keeps a hook from storing its event nor delays another session.
 
 mod agents;
 mod answer;
 mod backlog;
 mod content;
+mod delivery;
 mod files;
 mod install;
 mod listener;
@@ -32,15 +33,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, thread};
 
+use super::error::{LinkError, RelayRefusal};
 use super::link::RelayLink;
 use super::notice;
 use super::show::format_duration;
 use crate::base::text;
-use crate::commands::http::DEFAULT_TIMEOUT;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
-use backlog::EventBacklog;
+use backlog::{EventBacklog, session_of};
 use content::ContentPolicy;
+use delivery::BacklogDelivery;
 use mapping::HookInput;
 use question::AgentQuestion;
 use session::{OpenQuestion, QuestionStage, SavedEvents, SessionFiles};
@@ -66,7 +68,8 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
         HookAction::Listen(session) => listener::run(command, config, session)?,
         HookAction::SendBacklog => {
             let link = RelayLink::configured(&command.url, config);
-            EventBacklog::new(command)?.drain(&link, command.timeout)?;
+            let (backlog, policy) = (EventBacklog::new(command)?, ContentPolicy::new(command, config));
+            BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.drain()?;
         }
         HookAction::Publish => {
             panic::set_hook(Box::new(|panic| give_up(&format!("internal error: {panic}"))));
@@ -167,7 +170,8 @@ fn read_input() -> HookResult<String> {
     Ok(text::decode(&bytes).map_err(|error| format!("cannot read the input: {error}"))?)
 }
 
-/// Publishes the backlog, and then the hook's own events if they could not be stored in it.
+/// Publishes the session's backlog, and then the hook's own events if they could not be stored in it. Leaves the events
+/// of other sessions to a background process.
 fn send(
     command: &HookCommand,
     link: &RelayLink,
@@ -176,16 +180,29 @@ fn send(
     policy: &ContentPolicy,
 ) -> HookResult<()> {
     let backlog = files.backlog();
-    // The watchdog ends the hook before this timeout.
-    let timeout = DEFAULT_TIMEOUT + command.timeout;
-    let mut sent = backlog.send(link, timeout, saved.events.last().filter(|_| saved.is_stored));
+    let delivery = BacklogDelivery { backlog, link, command, policy };
+    let own = saved.events.last().filter(|_| saved.is_stored);
+    // `agent.idle` has no session.
+    let session = own.map_or_else(|| files.session.clone(), |event| session_of(event));
+    let mut sent = delivery.send_session(&session, own);
     if !saved.is_stored {
         link.publish(saved.events.join("\n").as_bytes(), "application/x-ndjson")?;
     }
-    // The file is now small or gone, so checking all of it is cheap.
+    // The file is now usually small or gone, so checking all of it is cheap.
     if sent.is_ok() && backlog.has_damaged_lines() {
         files.lock(false)?.repair_backlog(policy.events());
-        sent = backlog.send(link, timeout, None);
+        sent = delivery.send_session(&files.session, None);
+    }
+    let claim = |was_accepted| backlog.claim_handover(&session, was_accepted).unwrap_or(false);
+    let hands_over = match sent.as_ref().map_err(|error| error.downcast_ref()) {
+        Ok(()) => claim(true),
+        // Unlike an outage or an unknown token, this refusal may concern only one session.
+        Err(Some(LinkError::Refused(RelayRefusal { status: 403, .. }))) => claim(false),
+        Err(Some(LinkError::Refused(RelayRefusal { status: 429, .. }))) => true,
+        Err(_) => false,
+    };
+    if hands_over {
+        watchdog::send_backlog_in_background();
     }
     Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.name()))?)
 }
@@ -209,7 +226,7 @@ fn wait_for_answer(files: &SessionFiles, id: &str, on_published: impl FnOnce()) 
                 if let Some(notify) = on_published.take() {
                     drop(session);
                     // The listener is the sender until the relay has confirmed the question.
-                    drop(files.backlog().sender()?);
+                    drop(files.backlog().sender(&files.session)?);
                     notify();
                 }
             }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::content::ContentPolicy;
 use super::mapping::json;
-use super::{listener, origin, session};
+use super::{origin, session};
 use crate::commands::client::compose;
 use crate::commands::client::error::LinkError;
 use crate::commands::client::link::RelayLink;
@@ -35,16 +35,20 @@ pub(super) enum TokenVerdict {
     Unknown(String),
 }
 
-/// Checks `token` against the command's relay.
-pub(super) fn check_token(command: &HookCommand, config: &Config, token: Option<&Token>) -> io::Result<TokenVerdict> {
-    let probe = TokenProbe {
-        link: RelayLink::new(&command.url, token, config.tls.ca.as_deref()),
-        command: command.clone(),
-        policy: ContentPolicy::new(command, config),
-    };
+/// Checks `token` against the command's relay. `hello` is the first frame of a connection that receives answers.
+pub(super) fn check_token(
+    command: &HookCommand,
+    config: &Config,
+    token: Option<&Token>,
+    hello: String,
+) -> io::Result<TokenVerdict> {
+    let link = RelayLink::new(&command.url, token, config.tls.ca.as_deref());
+    let (owned, policy) = (command.clone(), ContentPolicy::new(command, config));
     let (sender, verdict) = mpsc::channel();
     thread::Builder::new().name("probe".to_owned()).spawn(move || {
-        let _too_late = sender.send(probe.run().unwrap_or_else(verdict_for));
+        let post = |body: &str| link.publish(body.as_bytes(), "application/x-ndjson");
+        let probe = TokenProbe { post: &post, command: &owned, policy: &policy };
+        let _too_late = sender.send(probe.run(&link, &hello).unwrap_or_else(verdict_for));
     })?;
     let verdict = verdict.recv_timeout(CHECK_TIME.max(command.timeout));
     Ok(verdict.unwrap_or_else(|_| TokenVerdict::Unknown(format!("{} did not respond in time", command.url))))
@@ -59,15 +63,35 @@ fn verdict_for(error: LinkError) -> TokenVerdict {
     }
 }
 
-struct TokenProbe {
-    link: RelayLink,
-    command: HookCommand,
-    policy: ContentPolicy,
+/// Posts lines of events to the relay.
+pub(super) type PostEvents<'a> = dyn Fn(&str) -> Result<String, LinkError> + 'a;
+
+pub(super) struct TokenProbe<'a> {
+    pub(super) post: &'a PostEvents<'a>,
+    pub(super) command: &'a HookCommand,
+    pub(super) policy: &'a ContentPolicy,
 }
 
-impl TokenProbe {
-    fn run(&self) -> Result<TokenVerdict, LinkError> {
-        let session = format!("{}{}", self.command.session_prefix, Uuid::now_v7());
+impl TokenProbe<'_> {
+    /// Returns whether the relay would accept `event` or any of the samples in `session`.
+    pub(super) fn may_publish_in(&self, session: &str, event: &str) -> Result<bool, LinkError> {
+        let session = if session.is_empty() { self.new_session() } else { session.to_owned() };
+        for line in SAMPLE_TYPES.iter().map(|kind| self.sample(kind, &session)).chain([event.to_owned()]) {
+            match self.post_invalid_batch(&line) {
+                Ok(()) => return Ok(true),
+                Err(LinkError::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+
+    fn new_session(&self) -> String {
+        format!("{}{}", self.command.session_prefix, Uuid::now_v7())
+    }
+
+    fn run(&self, link: &RelayLink, hello: &str) -> Result<TokenVerdict, LinkError> {
+        let session = self.new_session();
         let mut refused = Vec::new();
         for kind in SAMPLE_TYPES {
             match self.post_invalid_batch(&self.sample(kind, &session)) {
@@ -87,7 +111,7 @@ impl TokenProbe {
             let types = refused.join(", ");
             limitations.push(format!("the token may not publish {types}, so such events will be lost"));
         }
-        match self.link.socket_with(&listener::hello(self.command.agent, "install")) {
+        match link.socket_with(hello) {
             Ok(socket) => socket.close(self.command.timeout),
             Err(error) => limitations.push(format!("questions need a WebSocket, which failed: {error}")),
         }
@@ -96,7 +120,7 @@ impl TokenProbe {
 
     /// Posts `first_line` and an invalid line, which the relay must refuse. Any other response is an error.
     fn post_invalid_batch(&self, first_line: &str) -> Result<(), LinkError> {
-        match self.link.publish(format!("{first_line}\n{INVALID_LINE}").as_bytes(), "application/x-ndjson") {
+        match (self.post)(&format!("{first_line}\n{INVALID_LINE}")) {
             Err(LinkError::Refused(refusal)) if refusal.code == "invalid-json" => Ok(()),
             Err(error) => Err(error),
             Ok(_) => Err(LinkError::Failed(format!("{} does not respond like a relay", self.command.url))),
@@ -107,7 +131,7 @@ impl TokenProbe {
     fn sample(&self, kind: &str, session: &str) -> String {
         let is_about_question = kind.starts_with("attention.") || kind.starts_with("control.");
         let filter = if is_about_question { self.policy.questions() } else { self.policy.events() };
-        let (id, source) = (Uuid::now_v7().to_string(), origin::source(&self.command));
+        let (id, source) = (Uuid::now_v7().to_string(), origin::source(self.command));
         let mut event = compose::begin_with_id(&id, kind, &source, self.command.agent.name());
         event.string("session", session);
         event.number("seq", 0);

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::backlog::EventBacklog;
+use super::backlog::{BacklogLoss, EventBacklog};
 use super::content::{ContentFilter, short_hash};
 use super::files::{self, try_lock};
 use super::mapping::{DraftEvent, HookInput, json};
@@ -36,7 +36,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 pub(super) struct SessionFiles {
     agent: CodingAgent,
-    session: String,
+    pub(super) session: String,
     /// The `source` for a session that has no state yet.
     source: String,
     directory: PathBuf,
@@ -219,19 +219,24 @@ impl LockedSession<'_> {
         let backlog = &self.files.backlog;
         let repaired = backlog.repair(|loss| {
             notice(&format!("hook: {}: {}", backlog.name(), loss.message));
-            let (mut data, mut error) = (ObjectWriter::default(), ObjectWriter::default());
-            error.string("type", loss.kind);
-            error.optional("message", filter.text(&loss.message).as_deref());
-            data.raw("error", &error.finish());
-            data.string("code", "hook-events-lost");
-            loss.count.iter().for_each(|count| data.number("count", *count as u64));
-            let (_, event) = self.emit(&DraftEvent::new("error.raised", filter, json(data)));
+            let event = self.report_loss(loss, filter);
             self.events.clear();
             self.write_state().map(|()| event)
         });
         if let Err(error) = repaired {
             notice(&format!("hook: cannot repair {}: {error}", backlog.name()));
         }
+    }
+
+    /// Adds the event that reports a loss, and returns its JSON.
+    pub(super) fn report_loss(&mut self, loss: &BacklogLoss, filter: ContentFilter<'_>) -> String {
+        let (mut data, mut error) = (ObjectWriter::default(), ObjectWriter::default());
+        error.string("type", loss.kind);
+        error.optional("message", filter.text(&loss.message).as_deref());
+        data.raw("error", &error.finish());
+        data.string("code", "hook-events-lost");
+        loss.count.iter().for_each(|count| data.number("count", *count as u64));
+        self.emit(&DraftEvent::new("error.raised", filter, json(data))).1
     }
 
     /// Adds an event with the next position, and returns its id and its JSON.

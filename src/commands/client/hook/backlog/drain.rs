@@ -1,0 +1,187 @@
+//! Decides when a background process sends the events that hooks have left, and for how long it retries.
+
+use std::collections::{HashMap, HashSet};
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use super::{EventBacklog, SendingLock};
+use crate::commands::client::error::LinkError;
+use crate::commands::client::hook::content::short_hash;
+use crate::commands::client::hook::{HookResult, files};
+
+/// How long a background process waits for the relay to return, counted from its start or from the backlog's last
+/// change, whichever is later. After that, the events wait for a later hook.
+const RETRY_TIME: Duration = Duration::from_secs(600);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A longer `Retry-After` is shortened to this.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+/// How long hooks wait before they start another background process for the same events.
+const HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
+
+impl EventBacklog {
+    /// Returns whether a hook of `own_session` should start a background process for other sessions' events, and
+    /// records that it does. Hooks that the relay has accepted and hooks that it has refused keep separate records, so
+    /// the first hook with a corrected token does not wait for [`HANDOVER_INTERVAL`].
+    pub(in crate::commands::client::hook) fn claim_handover(
+        &self,
+        own_session: &str,
+        was_accepted: bool,
+    ) -> io::Result<bool> {
+        let mut oldest_events = String::new();
+        for (session, event) in self.oldest_events()? {
+            if session != own_session && self.try_sender(&session)?.is_some() {
+                oldest_events += &event;
+            }
+        }
+        if oldest_events.is_empty() {
+            return Ok(false);
+        }
+        let record = self.path.with_extension(if was_accepted { "after-success" } else { "after-refusal" });
+        let fingerprint = short_hash(oldest_events.as_bytes());
+        if age(&record).is_some_and(|age| age < HANDOVER_INTERVAL) && fs::read(&record)? == fingerprint.as_bytes() {
+            return Ok(false);
+        }
+        let _repeated_sooner = files::open(&record).and_then(|mut file| file.write_all(fingerprint.as_bytes()));
+        Ok(true)
+    }
+
+    /// Calls `send` for one session after another, until only sessions that the relay refuses are left. After an
+    /// outage, it tries again once `is_down` returns false. `started` is when this process began to wait.
+    pub(in crate::commands::client::hook) fn drain(
+        &self,
+        started: Instant,
+        is_down: impl Fn() -> bool,
+        mut send: impl FnMut(&SendingLock) -> HookResult<()>,
+    ) -> HookResult<()> {
+        // One process drains and one more waits, because the first may be about to exit or have an outdated token.
+        let Some(standby) = files::try_lock(&self.path.with_extension("standby"))? else { return Ok(()) };
+        let _only_one = files::lock(&self.path.with_extension("drain"))?;
+        drop(standby);
+        let (mut refused, mut failures) = (HashSet::new(), HashMap::<String, u32>::new());
+        loop {
+            let mut sessions: Vec<String> = self.oldest_events()?.into_iter().map(|(session, _)| session).collect();
+            sessions.retain(|session| !refused.contains(session));
+            if sessions.is_empty() {
+                return Ok(());
+            }
+            // A session whose requests always fail must not keep the others waiting.
+            sessions.sort_by_key(|session| failures.get(session));
+            let mut pause = RETRY_INTERVAL;
+            // A session that a hook is sending is checked again later, because that hook may time out.
+            if let Some(lock) = sessions.iter().find_map(|session| self.try_sender(session).transpose()).transpose()? {
+                let Err(error) = send(&lock) else { continue };
+                match error.downcast_ref() {
+                    Some(LinkError::Failed(_)) => {}
+                    Some(LinkError::Refused(refusal)) if refusal.is_outage(true) => {
+                        pause = refusal.retry_after.unwrap_or_default().clamp(RETRY_INTERVAL, RETRY_AFTER_MAX);
+                    }
+                    Some(LinkError::Refused(refusal)) if refusal.status != 401 => {
+                        refused.insert(lock.session.clone());
+                        continue;
+                    }
+                    _ => return Err(error),
+                }
+                *failures.entry(lock.session.clone()).or_default() += 1;
+            }
+            loop {
+                if started.elapsed() > RETRY_TIME && age(&self.path).is_none_or(|age| age > RETRY_TIME) {
+                    return Err("the relay has not returned, so the events wait for a later hook".into());
+                }
+                thread::sleep(pause);
+                if !self.path.exists() || !is_down() {
+                    break;
+                }
+                pause = RETRY_INTERVAL;
+            }
+        }
+    }
+}
+
+/// Returns the time since a file was last changed.
+fn age(path: &Path) -> Option<Duration> {
+    path.metadata().ok()?.modified().ok()?.elapsed().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+    use crate::commands::client::error::RelayRefusal;
+
+    /// A backlog in a temporary directory, with one event in each of the sessions `a` and `b`.
+    struct TemporaryBacklog(EventBacklog);
+
+    impl TemporaryBacklog {
+        fn new() -> Self {
+            let directory = std::env::temp_dir().join(format!("aep-backlog-{}", uuid::Uuid::new_v4()));
+            fs::create_dir(&directory).unwrap();
+            let backlog = EventBacklog { path: directory.join("test.events") };
+            backlog.append(&["a", "b"].map(|session| format!(r#"{{"session":"{session}"}}"#))).unwrap();
+            Self(backlog)
+        }
+
+        /// Drains the backlog while the first `count` requests get `status`. Returns the session of each request.
+        fn drain(&self, started: Instant, status: u16, count: usize) -> String {
+            let mut requests = String::new();
+            let send = |lock: &SendingLock| -> HookResult<()> {
+                requests += &lock.session;
+                if requests.len() <= count {
+                    return Err(LinkError::Refused(RelayRefusal::read(status, "")).into());
+                }
+                Ok(self.0.remove(&self.0.events(&lock.session)?)?)
+            };
+            let _seen_in_requests = self.0.drain(started, || false, send);
+            requests
+        }
+    }
+
+    impl Drop for TemporaryBacklog {
+        fn drop(&mut self) {
+            fs::remove_dir_all(self.0.path.parent().unwrap()).unwrap();
+        }
+    }
+
+    fn set_age(path: &Path, seconds: u64) {
+        files::open(path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(seconds)).unwrap();
+    }
+
+    #[test]
+    fn an_outage_is_retried_and_a_refusal_is_not() {
+        thread::scope(|scope| {
+            for (status, requests) in [(404, "aba"), (429, "aba"), (500, "aba"), (503, "aba"), (403, "ab"), (401, "a")]
+            {
+                scope.spawn(move || {
+                    assert_eq!(TemporaryBacklog::new().drain(Instant::now(), status, 1), requests, "{status}");
+                });
+            }
+        });
+    }
+
+    #[test]
+    fn retries_end_ten_minutes_after_both_the_start_and_the_newest_event() {
+        for (running, unchanged, requests) in [(601, 601, "a"), (570, 601, "aba"), (601, 570, "aba")] {
+            let backlog = TemporaryBacklog::new();
+            set_age(&backlog.0.path, unchanged);
+            let started = Instant::now().checked_sub(Duration::from_secs(running)).unwrap();
+            assert_eq!(backlog.drain(started, 404, 1), requests, "{running} {unchanged}");
+            assert_eq!(backlog.0.path.exists(), requests == "a", "the events are kept");
+        }
+    }
+
+    #[test]
+    fn the_same_events_are_handed_over_once_a_minute_and_after_the_first_success() {
+        let TemporaryBacklog(backlog) = &TemporaryBacklog::new();
+        let claim = |was_accepted| backlog.claim_handover("a", was_accepted).unwrap();
+        let sending = backlog.sender("b").unwrap();
+        assert!(!claim(true), "the session's own hook is sending");
+        drop(sending);
+        assert_eq!([false, false, true, true].map(claim), [true, false, true, false]);
+        set_age(&backlog.path.with_extension("after-success"), 61);
+        assert_eq!([true, true].map(claim), [true, false]);
+        backlog.append(&[r#"{"session":"c"}"#.to_owned()]).unwrap();
+        assert!(claim(true));
+    }
+}

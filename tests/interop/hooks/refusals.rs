@@ -1,0 +1,136 @@
+//! What becomes of a backlog when the relay or a proxy refuses its events.
+
+use std::sync::Arc;
+
+use super::backlog::{KEPT, call, in_session, sequence_numbers};
+use super::proxy::Proxy;
+use super::team::team_setup;
+use super::*;
+
+impl Setup {
+    fn start_with_token(&self, token: &str, input: &Value) -> Hook {
+        Hook::start(self.command(&[]).env("AEP_TOKEN", token), &input.to_string())
+    }
+
+    fn numbers_of(&self, session: &str) -> Vec<u64> {
+        sequence_numbers(&Vec::from_iter(self.events().into_iter().filter(|event| event["session"] == session)))
+    }
+
+    #[track_caller]
+    fn wait_for_empty_backlog(&self) {
+        wait_until("the backlog is sent", || self.backlog().is_none());
+    }
+}
+
+#[test]
+fn a_token_without_a_publish_grant_keeps_the_events_until_it_is_corrected() {
+    let setup = team_setup("codex", "read = true");
+    for input in [in_session("ended", call(0)), call(0), call(1)] {
+        setup.start_with_token("team-secret", &input).expect_no_decision(KEPT);
+    }
+    setup.run(&call(2), &[]);
+    setup.wait_for_empty_backlog();
+    assert_eq!([setup.numbers_of("ended"), setup.numbers_of("s")], [vec![0], vec![0, 1, 2]]);
+}
+
+#[test]
+fn a_forbidden_session_is_kept_and_blocks_no_other_session() {
+    let setup = team_setup("codex", "publish = [{ session = 'pay-*' }]");
+    for input in [call(0), in_session("pay-ended", call(0))] {
+        setup.start_with_token("wrong", &input).expect_no_decision(KEPT);
+    }
+    setup.start_with_token("team-secret", &call(1)).expect_no_decision(KEPT);
+    wait_until("the allowed session is sent", || setup.numbers_of("pay-ended") == [0]);
+    assert_eq!(setup.start_with_token("team-secret", &in_session("pay-new", call(0))).finish(), ["", ""]);
+    assert_eq!([setup.numbers_of("pay-new"), setup.numbers_of("s")], [vec![0], vec![]]);
+    setup.run(&call(2), &[]);
+    wait_until("the kept events are sent", || setup.numbers_of("s") == [0, 1, 2]);
+}
+
+#[test]
+fn an_event_that_is_always_refused_is_dropped_and_reported_by_an_event() {
+    for status in [400, 403, 413] {
+        let setup = Setup::new("codex");
+        let proxy = Proxy::start(&setup, move |request| request.contains("run.finished").then_some(status));
+        let mut refused = setup.command(&[&proxy.flag]);
+        Hook::start(refused.env("AEP_TOKEN", "wrong"), &call(0).to_string()).expect_no_decision(KEPT);
+        setup.start(&hook("Stop", json!({})), &[&proxy.flag]).expect_no_decision("dropped one run.finished event");
+        setup.run(&call(3), &[&proxy.flag]);
+        let events = setup.events();
+        assert_eq!((sequence_numbers(&events), setup.backlog()), (vec![0, 2, 3], None), "{status}");
+        let report = json!({"error": {"type": "event_refused"}, "code": "hook-events-lost", "count": 1});
+        assert_eq!(events[1]["data"], report);
+        setup.assert_schemas();
+    }
+}
+
+#[test]
+fn an_invalid_event_does_not_block_the_events_behind_it() {
+    let setup = Setup::new("codex");
+    setup.start_with_token("wrong", &call(0)).expect_no_decision(KEPT);
+    let invalid = r#"{"type":"tool.requested","session":"s"}"#;
+    let mut file = fs::OpenOptions::new().append(true).open(setup.backlog().unwrap()).unwrap();
+    writeln!(file, "{:08x} {invalid}", crc32fast::hash(invalid.as_bytes())).unwrap();
+    setup.start(&call(1), &[]).expect_no_decision("invalid-event (400)");
+    assert_eq!(setup.types(), ["tool.requested", "tool.requested", "error.raised"]);
+}
+
+#[test]
+fn events_are_kept_while_a_proxy_refuses_every_request() {
+    let (setup, status) = (Setup::new("codex"), Arc::new(AtomicU32::new(0)));
+    let shared = Arc::clone(&status);
+    let proxy = Proxy::start(&setup, move |_| Some(shared.load(Ordering::Relaxed) as u16).filter(|status| *status > 0));
+    for (number, refusal) in [400, 401, 403, 404, 500, 502, 503, 429].into_iter().enumerate() {
+        status.store(refusal, Ordering::Relaxed);
+        setup.start(&call(number), &[&proxy.flag]).expect_no_decision(KEPT);
+    }
+    // The 429 has started a background process.
+    status.store(0, Ordering::Relaxed);
+    setup.wait_for_empty_backlog();
+    assert_eq!(setup.numbers_of("s"), Vec::from_iter(0..8));
+}
+
+#[test]
+fn a_rate_limit_does_not_keep_the_backlog_from_passing_a_forbidden_event() {
+    let mut setup = team_setup("codex", "publish = [{ type = 'session.*' }]");
+    let config = setup.home.0.join("relay.toml");
+    setup.relay.kill();
+    setup.restart(|options| {
+        options.env("AEP_CONFIG", config.display()).env("AEP_PRINCIPAL_RATE", 2);
+    });
+    for input in [hook("SessionStart", json!({})), call(1)] {
+        setup.start_with_token("wrong", &input).expect_no_decision(KEPT);
+    }
+    setup.start_with_token("team-secret", &hook("SessionEnd", json!({}))).expect_no_decision("429");
+    setup.wait_for_empty_backlog();
+    assert_eq!(setup.numbers_of("s"), [0, 2]);
+}
+
+#[test]
+fn a_background_process_sends_a_question_after_a_proxy_has_answered_404() {
+    let (setup, posts) = (Setup::new("codex"), AtomicU32::new(0));
+    // The first request is the hook's, and the second is the background process's.
+    let is_down = move |request: &str| request.starts_with("POST") && posts.fetch_add(1, Ordering::Relaxed) < 2;
+    let proxy = Proxy::start(&setup, move |request| is_down(request).then_some(404));
+    setup.start(&permission("ls"), &[&proxy.flag, "--wait=0"]).expect_no_decision(KEPT);
+    setup.wait_for_empty_backlog();
+    assert_eq!(setup.types(), ["attention.requested"]);
+}
+
+#[test]
+fn an_open_question_survives_a_restart_behind_a_proxy_that_answers_404() {
+    let (mut setup, sockets) = (Setup::new("codex"), Arc::new(AtomicU32::new(0)));
+    let shared = Arc::clone(&sockets);
+    let proxy = Proxy::start(&setup, move |request| {
+        shared.fetch_add(request.starts_with("GET /socket").into(), Ordering::Relaxed);
+        None
+    });
+    let (waiting, question) = setup.ask(&permission("ls"), &[&proxy.flag]);
+    setup.wait_for_empty_backlog();
+    setup.relay.kill();
+    wait_until("the listener tries again after a 404", || sockets.load(Ordering::Relaxed) > 2);
+    setup.restart(|_| {});
+    wait_until("the question is published again", || setup.events() == [question.clone()]);
+    setup.answer(&question, &json!({"option": "allow"}));
+    assert_eq!(waiting.output()["decision"]["behavior"], "allow");
+}
