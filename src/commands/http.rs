@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
 use ureq::http::{self, Request, Response};
 use ureq::tls::TlsConfig;
@@ -20,6 +21,12 @@ use crate::ops::relay_url::RelayUrl;
 
 /// The default timeout for connecting and for each read.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Ignores the error with which macOS refuses to set a timeout once the peer has closed the socket. Its remaining input
+/// can still be read, and no call on it blocks.
+pub(super) fn ignore_closed(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if Errno::from_io_error(&error) == Some(Errno::INVAL) { Ok(()) } else { Err(error) })
+}
 
 #[derive(Debug)]
 pub(super) struct HttpClient {
@@ -174,13 +181,13 @@ impl Transport for UnixTransport {
     }
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
-        self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time))?;
+        ignore_closed(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
         self.stream.write_all(output).map_err(|error| transport_error(error, timeout.for_write()))
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        self.stream.set_read_timeout(timeout.for_read().not_zero().map(|time| *time))?;
+        ignore_closed(self.stream.set_read_timeout(timeout.for_read().not_zero().map(|time| *time)))?;
         let read = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

@@ -153,7 +153,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/socket.rs",
         ],
     ),
-    (&["std::env"], &["build.rs", "commands/client/hook/", "ops/config.rs"]),
+    (&["std::env"], &["build.rs", "commands/client/hook/", "ops/config.rs", "ops/machine.rs"]),
     (
         &["std::thread", "thread::"],
         &[

@@ -27,8 +27,9 @@ pub(in crate::commands) fn defer_exit() -> MutexGuard<'static, ()> {
 pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
     thread::Builder::new().name("output".to_owned()).spawn(|| {
         let stdout = io::stdout();
-        // Errors and hangups are reported without being requested. On a file, the call never returns.
-        let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
+        // Linux reports errors and hangups without a request, but macOS watches only what is requested. On a file, the
+        // call never reports either.
+        let mut watched = [PollFd::new(&stdout, PollFlags::HUP)];
         let polled = retry_on_intr(|| poll(&mut watched, None));
         if polled.is_ok() && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
             let _deferred = defer_exit();

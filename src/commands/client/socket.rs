@@ -19,7 +19,7 @@ use tungstenite::{Connector, Message, Utf8Bytes, WebSocket, client_tls_with_conf
 
 use super::error::{LinkError, RelayRefusal};
 use super::stream::MESSAGE_BYTES_MAX;
-use crate::commands::http::{self, DEFAULT_TIMEOUT};
+use crate::commands::http::{self, DEFAULT_TIMEOUT, ignore_closed};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{ObjectWriter, value_at};
 
@@ -54,8 +54,8 @@ impl RelaySocket {
         };
         let stream = stream.map_err(|error| failed(&error))?;
         let connection = stream.try_clone().map_err(|error| failed(&error))?;
-        connection.set_read_timeout(Some(DEFAULT_TIMEOUT)).map_err(|error| failed(&error))?;
-        connection.set_write_timeout(Some(DEFAULT_TIMEOUT)).map_err(|error| failed(&error))?;
+        ignore_closed(connection.set_read_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
+        ignore_closed(connection.set_write_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
         let bounds = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(None);
         let mut trusted = RootCertStore::empty();
         trusted.add_parsable_certificates(roots.iter().cloned());
@@ -108,7 +108,7 @@ impl RelaySocket {
 
     /// Returns the next message, or `None` if the relay has closed the connection. Fails after `read_timeout`.
     pub(super) fn receive(&mut self, read_timeout: Duration) -> Result<Option<Utf8Bytes>, LinkError> {
-        let bounded = self.connection.set_read_timeout(Some(read_timeout.max(Duration::from_millis(1))));
+        let bounded = ignore_closed(self.connection.set_read_timeout(Some(read_timeout.max(Duration::from_millis(1)))));
         bounded.map_err(|error| LinkError::Failed(error.to_string()))?;
         loop {
             match self.socket.read() {
@@ -126,7 +126,8 @@ impl RelaySocket {
     pub(super) fn receive_until(&mut self, deadline: Instant) -> Result<Option<Utf8Bytes>, LinkError> {
         use ErrorKind::{Interrupted, TimedOut, WouldBlock};
         while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
-            self.connection.set_read_timeout(Some(left)).map_err(|error| connection_error(&error.into()))?;
+            ignore_closed(self.connection.set_read_timeout(Some(left)))
+                .map_err(|error| connection_error(&error.into()))?;
             match self.socket.read() {
                 Ok(Message::Text(text)) => return Ok(Some(text)),
                 Ok(_) => {}
