@@ -1,5 +1,6 @@
 //! `nats-server` as a child process, and a TCP forwarder that simulates partitions and delay.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -147,8 +148,9 @@ impl Nats {
         let mut client = RawClient::connect(self);
         let request = br#"{"deliver_subject":"inbox.chunks","no_consumers":true}"#;
         client.publish(&format!("$JS.API.STREAM.SNAPSHOT.{stream}"), request);
-        let reply: serde_json::Value = serde_json::from_slice(&client.message()).unwrap();
-        let chunks = std::iter::repeat_with(|| client.message()).take_while(|chunk| !chunk.is_empty()).collect();
+        let reply: serde_json::Value = serde_json::from_slice(&client.message(REPLIES)).unwrap();
+        assert!(reply["error"].is_null(), "{reply}");
+        let chunks = std::iter::repeat_with(|| client.message(CHUNKS)).take_while(|chunk| !chunk.is_empty()).collect();
         (serde_json::json!({ "config": reply["config"], "state": reply["state"] }), chunks)
     }
 
@@ -158,38 +160,55 @@ impl Nats {
         let mut client = RawClient::connect(self);
         for chunk in chunks.iter().chain([&Vec::new()]) {
             client.publish(reply["deliver_subject"].as_str().unwrap(), chunk);
-            let reply = String::from_utf8(client.message()).unwrap();
+            let reply = String::from_utf8(client.message(REPLIES)).unwrap();
             assert!(!reply.starts_with("-ERR") && !reply.contains("\"error\""), "{reply}");
         }
     }
 }
 
+/// The subscription ids of a [`RawClient`].
+const REPLIES: usize = 0;
+const CHUNKS: usize = 1;
+
 /// A NATS connection for binary messages.
-struct RawClient(BufReader<TcpStream>);
+struct RawClient {
+    stream: BufReader<TcpStream>,
+    /// The unread messages of each subscription. NATS may send a backup's first chunks before its reply.
+    received: [VecDeque<Vec<u8>>; 2],
+}
 
 impl RawClient {
     fn connect(nats: &Nats) -> Self {
         let mut stream = TcpStream::connect(nats.address()).unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        stream.write_all(b"CONNECT {\"verbose\":false}\r\nSUB inbox.reply 1\r\nSUB inbox.chunks 2\r\n").unwrap();
-        Self(BufReader::new(stream))
+        write!(stream, "CONNECT {{\"verbose\":false}}\r\nSUB inbox.reply {REPLIES}\r\nSUB inbox.chunks {CHUNKS}\r\n")
+            .unwrap();
+        Self { stream: BufReader::new(stream), received: Default::default() }
     }
 
     fn publish(&mut self, subject: &str, payload: &[u8]) {
         let head = format!("PUB {subject} inbox.reply {}\r\n", payload.len());
-        self.0.get_mut().write_all(&[head.as_bytes(), payload, b"\r\n"].concat()).unwrap();
+        self.stream.get_mut().write_all(&[head.as_bytes(), payload, b"\r\n"].concat()).unwrap();
     }
 
-    /// Returns the next message's payload, and acknowledges the message if it has a reply subject.
-    fn message(&mut self) -> Vec<u8> {
-        let head = self.0.by_ref().lines().map(Result::unwrap).find(|line| line.starts_with("MSG ")).unwrap();
+    /// Returns the payload of a subscription's next message.
+    fn message(&mut self, subscription: usize) -> Vec<u8> {
+        while self.received[subscription].is_empty() {
+            self.receive();
+        }
+        self.received[subscription].pop_front().unwrap()
+    }
+
+    /// Reads one message, and acknowledges it if it has a reply subject.
+    fn receive(&mut self) {
+        let head = self.stream.by_ref().lines().map(Result::unwrap).find(|line| line.starts_with("MSG ")).unwrap();
         let words: Vec<_> = head.split_ascii_whitespace().collect();
         let mut payload = vec![0; words.last().unwrap().parse().unwrap()];
-        self.0.read_exact(&mut payload).unwrap();
+        self.stream.read_exact(&mut payload).unwrap();
         if let [_, _, _, reply, _] = words[..] {
-            write!(self.0.get_mut(), "PUB {reply} 0\r\n\r\n").unwrap();
+            write!(self.stream.get_mut(), "PUB {reply} 0\r\n\r\n").unwrap();
         }
-        payload
+        self.received[words[2].parse::<usize>().unwrap()].push_back(payload);
     }
 }
 
