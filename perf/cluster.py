@@ -19,7 +19,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,6 +45,23 @@ class Server:
     def cpu_seconds(self) -> float:
         fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def prepare_process() -> None:
+    """Raise the limit on open files, and make SIGTERM unwind the stack so that the servers are stopped."""
+    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+
+def medians(rounds: int, measure: Callable[[], Figures]) -> Figures:
+    samples: dict[str, list[float]] = defaultdict(list)
+    for _ in range(rounds):
+        figures = measure()
+        print(json.dumps(figures), file=sys.stderr)
+        for name, value in figures.items():
+            samples[name].append(value)
+    return {name: statistics.median(values) for name, values in samples.items()}
 
 
 @contextmanager
@@ -217,6 +234,13 @@ def print_sizing(figures: Figures) -> None:
             print(f"| {consumers:,} | {rate} | {relays} | {limit} | {ceiling:,.0f} | {bottleneck} |")
 
 
+def measure_round(bench: Bench) -> Figures:
+    figures = bench.fanout(1) | bench.fanout(BATCH)
+    for servers in (1, 3):
+        figures |= bench.latency(servers) | bench.ingest(servers)
+    return figures | bench.record_costs(1) | bench.record_costs(3)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--binaries", type=Path, default=Path("target/release"), help="directory of the built programs")
@@ -224,23 +248,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="how often each measurement is repeated")
     parser.add_argument("--consumers", type=int, default=1000, help="consumers in the fan-out scenarios")
     arguments = parser.parse_args()
-    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
-    # Unwind on SIGTERM too, so that the servers are stopped.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    prepare_process()
     bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
-    samples: dict[str, list[float]] = defaultdict(list)
-    for _ in range(arguments.rounds):
-        figures = bench.fanout(1) | bench.fanout(BATCH)
-        for servers in (1, 3):
-            figures |= bench.latency(servers) | bench.ingest(servers)
-        figures |= bench.record_costs(1) | bench.record_costs(3)
-        print(json.dumps(figures), file=sys.stderr)
-        for name, value in figures.items():
-            samples[name].append(value)
-    medians = {name: statistics.median(values) for name, values in samples.items()}
-    print_targets(medians, bench.consumers, bench.stall())
-    print_sizing(medians)
+    figures = medians(arguments.rounds, lambda: measure_round(bench))
+    print_targets(figures, bench.consumers, bench.stall())
+    print_sizing(figures)
 
 
 if __name__ == "__main__":

@@ -10,22 +10,19 @@ on a real disk. Each pair is measured back to back on fresh processes, and the m
 import argparse
 import http.client
 import json
-import resource
-import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from cluster import BATCH, ENVIRONMENT, PUBLISHERS, Bench, Figures, Server, nats_server
+from cluster import BATCH, ENVIRONMENT, PUBLISHERS, Bench, Figures, Server, medians, nats_server, prepare_process
 
 SINGLE_PUBLISHERS = 200
 # Large enough that filling the store removes nothing.
@@ -114,16 +111,6 @@ class HistoryBench(Bench):
             return {f"startup_{size}": startup, f"page_{size}": page, f"memory_{size}": relay.memory_mib("VmHWM")}
 
 
-def medians(rounds: int, measure: Callable[[], Figures]) -> Figures:
-    samples: dict[str, list[float]] = defaultdict(list)
-    for _ in range(rounds):
-        figures = measure()
-        print(json.dumps(figures), file=sys.stderr)
-        for name, value in figures.items():
-            samples[name].append(value)
-    return {name: statistics.median(values) for name, values in samples.items()}
-
-
 def print_targets(figures: Figures, consumers: int, events: int) -> None:
     nats, fewer = "A relay on nats-server", f"{events // 10:,} stored events"
     print("| Measure | Alternative | With history | With the alternative | Ratio | Target | Met |")
@@ -153,10 +140,7 @@ def main() -> None:
     parser.add_argument("--sessions", type=int, default=5000, help="sessions to scale the trace to")
     parser.add_argument("--events", type=int, default=5_000_000, help="events in the large store; the small has a tenth")
     arguments = parser.parse_args()
-    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
-    # Unwind on SIGTERM too, so that the servers are stopped.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    prepare_process()
     bench = HistoryBench(
         arguments.binaries.resolve(), arguments.seconds, arguments.consumers, arguments.trace, arguments.sessions
     )
