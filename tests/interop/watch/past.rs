@@ -50,3 +50,48 @@ fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time()
     wait_for_count(&mut page, "#questions .question", 0);
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
+
+#[test]
+fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() {
+    let Some(program) = Chromium::find() else { return };
+    let directory = scratch_directory("page-many");
+    let relay = Relay::start(|options| {
+        options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()).env("AEP_CORES", 1);
+    });
+    // A session asks a question and then continues with other work.
+    let session = |name: &str, is_open: bool, last: &str| {
+        let started =
+            event(name, 0).kind("session.started").data(&json!({"label": format!("{name} label")}).to_string());
+        let asked = event(name, 1).kind("attention.requested").id(&format!("q-{name}"));
+        let asked = asked.data(&json!({"prompt": format!("May {name}?")}).to_string());
+        let next = if is_open { "progress.status" } else { "attention.resolved" };
+        let next = event(name, 2).kind(next).text("subject", &format!("q-{name}"));
+        [started, asked, next, event(name, 3).kind(last)].map(|event| event.build())
+    };
+    // These two precede the recent events.
+    relay.publish(&[session("ancient", false, "session.ended"), session("early", true, "tool.completed")].concat());
+    for first in (0..100_000).step_by(1000) {
+        relay.publish(&Vec::from_iter(
+            (first..first + 1000).map(|seq| event("busy", seq).kind("tool.completed").build()),
+        ));
+    }
+    for number in 0..700 {
+        if number == 400 {
+            // The end of another run leaves the question open.
+            relay.publish(&[event("early", 4).kind("run.finished").text("run", "other").build()]);
+        }
+        relay.publish(&session(&format!("s{number}"), number == 0, "tool.completed"));
+    }
+
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#questions", "May s0?");
+    page.wait_for("#questions", "May early?");
+    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
+    wait_for_count(&mut page, "#questions .question", 2);
+    let requests = "performance.getEntriesByType('resource').filter(({ name }) => name.includes('/history')).length";
+    let requests = page.evaluate(requests).as_u64().unwrap();
+    assert!((1..60).contains(&requests), "{requests} requests");
+    page.fill("#find", "ancient label");
+    page.wait_for("#sessions .name", "ancient label");
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}

@@ -28,7 +28,8 @@ function draw() {
   const { sessions, recent } = follower;
   follower.announce();
   if (view) follower.loader?.want(view.name, true);
-  for (const { name } of sessions.draw()) follower.loader?.want(name);
+  const listed = sessions.draw();
+  follower.loader?.wantVisible(listed, !!sessions.search.words.length);
   $("sessions").ariaBusy = String(!follower.isCurrent || !!follower.loader?.wanted.size);
   const session = view && sessions.byName.get(view.name);
   inbox.draw();
@@ -244,8 +245,8 @@ window.onpointerup = window.onpointercancel = () => {
   state.pressedUntil = 0;
   redraw();
 };
-// A card says whether its buttons cover the rest of its request.
-window.addEventListener("scroll", () => inbox.open.size && redraw(), true);
+// A card says whether its buttons cover the rest of its request, and sessions are read as they come into view.
+window.addEventListener("scroll", () => (inbox.open.size || follower.loader) && redraw(), true);
 // Pasting a link that differs only after the # does not load the page by itself.
 window.onhashchange = () => location.reload();
 setInterval(tick, 1000);

@@ -3,8 +3,8 @@
 //
 // The page lists the sessions from `/history`. It then replays the few types of event that name sessions and open or
 // close questions, so that it finds every open question however much history there is. Finally, it subscribes to all
-// events from the cursor of the list. If the relay keeps its history on disk, `SessionLoader` reads the same
-// types for each session that the page needs.
+// events from the cursor of the list. If the relay keeps its history on disk, the replay covers only recent events,
+// and `SessionLoader` reads the same types for each older session that the page needs.
 /* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SESSIONS, SessionList, SessionLoader, count, enter,
    eventsOf, isNarrowed, messageOf, newClient, parseEvent, redraw, relayNow, setText, signIn, span, state */
 /* exported Follower */
@@ -100,9 +100,8 @@ class Follower {
       for (const { first, latest } of all.entries.toReversed()) for (const event of [first, latest]) this.sessions.apply(event);
       for (const { first, latest } of entries.toReversed()) for (const event of [first, latest]) this.applyMatch(event);
       this.isListed = true;
-      if (all.isOnDisk) this.loadSeparately([...all.entries, ...entries], signal);
-      if (this.loader && !this.isSplit) this.followEvents(this.client, all.cursor);
-      else this.followQuestions(this.loader ? all.cursor : "start", cursor);
+      if (all.recent) this.loadSeparately([...entries, ...all.entries], signal);
+      this.followQuestions(all.recent ?? "start", cursor, all.entries);
       if (this.isSplit && !until) this.followEvents(this.listClient, cursor, filter);
       state.view?.reload(this.isSplit);
       const newest = until ? entries.toSorted((a, b) => b.latest.ms - a.latest.ms) : entries;
@@ -129,7 +128,8 @@ class Follower {
     /** @type {ListedSession[]} */
     const entries = [];
     let cursor = "";
-    let isOnDisk = false;
+    /** Where the recent events start, if the history is on disk. @type {string | undefined} */
+    let recent;
     /** @type {string | null | undefined} */
     let before;
     while (before !== null && entries.length < SESSIONS) {
@@ -138,13 +138,13 @@ class Follower {
       for (const { session, first, latest } of page.sessions)
         entries.push({ session, first: parseEvent("", first), latest: parseEvent("", latest) });
       cursor ||= page.cursor;
-      isOnDisk ||= page.recent_cursor !== undefined;
+      recent ??= page.recent_cursor;
       before = page.next;
     }
-    return { cursor, entries, isOnDisk };
+    return { cursor, entries, recent };
   }
 
-  /** Starts to read the sessions one by one, beginning with those that seem to wait. @param {ListedSession[]} entries @param {AbortSignal} signal */
+  /** Prepares to read sessions one by one. @param {ListedSession[]} entries @param {AbortSignal} signal */
   loadSeparately(entries, signal) {
     const loader = new SessionLoader(this.client, LIFECYCLE, signal, (stored, live) => {
       const session = stored.map((event) => this.applyQuietly(event)).at(-1);
@@ -153,8 +153,15 @@ class Follower {
       this.announce();
     });
     this.loader = loader;
-    for (const { session } of entries) loader.unread.set(session, []);
+    for (const { session, first } of entries) loader.add(session, first.id);
     if (state.view) loader.want(state.view.name);
+  }
+
+  /** Reads the sessions that may have an open question from before the replay. @param {ListedSession[]} entries */
+  searchOlder(entries) {
+    const { loader } = this;
+    if (!loader?.isReplaying) return;
+    loader.isReplaying = false;
     for (const { session, latest } of entries) if (/^(attention|control)\./.test(latest.type)) loader.want(session);
     // An agent can continue with other work while it waits, and a filter can keep its session out of the list.
     const unended = entries.filter(({ latest }) => latest.type !== "session.ended");
@@ -174,14 +181,15 @@ class Follower {
     if (!signal.aborted) this.recent.prepend(timed.sort((a, b) => a.ms - b.ms).map(({ event }) => event));
   }
 
-  /** @param {string} start @param {string} cursor Where the subscription to all events starts once the replay has ended. */
-  followQuestions(start, cursor) {
+  /** @param {string} start @param {string} cursor Where all events start after the replay. @param {ListedSession[]} entries */
+  followQuestions(start, cursor, entries) {
     this.client.connect({
       cursor: start,
       filter: LIFECYCLE,
       onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
       onGap: ({ reason }) => (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) && this.start(),
       onStatus: (status) => {
+        if (status.state === "live") this.searchOlder(entries);
         if (status.state === "live" && !this.isSplit) this.followEvents(this.client, cursor);
         else this.onStatus(status);
       },

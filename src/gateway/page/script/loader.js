@@ -19,6 +19,12 @@ class SessionLoader {
   /** The sessions that are queued or being read. @type {Set<string>} */
   wanted = new Set();
   running = 0;
+  /** Whether the recent events of all sessions are being replayed. */
+  isReplaying = true;
+  /** How many more visible rows may be read during that replay, which keeps reordering them. */
+  earlyRows = 20;
+  /** The id of each listed session's first event. @type {Map<string, string>} */
+  firstIds = new Map();
 
   /**
    * @param {RelayClient} client
@@ -33,6 +39,21 @@ class SessionLoader {
     this.onLoad = onLoad;
   }
 
+  /** @param {string} name @param {string} firstId */
+  add(name, firstId) {
+    this.unread.set(name, []);
+    this.firstIds.set(name, firstId);
+  }
+
+  /** Reads the sessions whose rows are on the screen, and during a search a few more each time. @param {Session[]} listed @param {boolean} isSearching */
+  wantVisible(listed, isSearching) {
+    for (const { name, row } of listed) {
+      const box = this.unread.has(name) && !this.wanted.has(name) && row?.getBoundingClientRect();
+      if (box && box.bottom > 0 && box.top < innerHeight && (!this.isReplaying || this.earlyRows-- > 0)) this.want(name);
+    }
+    if (isSearching && !this.queue.length) for (const name of [...this.unread.keys()].slice(0, 50)) this.want(name);
+  }
+
   /** Reads a session unless that has been done. @param {string} name */
   want(name, isUrgent = false) {
     if (!this.unread.has(name)) return;
@@ -44,11 +65,17 @@ class SessionLoader {
 
   /** Keeps a live event until the earlier events of its session have been read. Returns whether it did. @param {AepEvent} event */
   defer(event) {
-    const waiting = event.session === undefined ? undefined : this.unread.get(event.session);
+    const name = event.session ?? "";
+    const waiting = this.unread.get(name);
     if (!waiting) return false;
+    if (this.isReplaying && !this.wanted.has(name)) {
+      // A replay that has a session's first event has the others too.
+      if (this.firstIds.get(name) === event.id) this.unread.delete(name);
+      return false;
+    }
     // The relay has stored these events too, so the request finds any that are dropped here.
     if (waiting.push(event) > LOADED_EVENTS) waiting.shift();
-    this.want(event.session ?? "", true);
+    this.want(name, true);
     return true;
   }
 
