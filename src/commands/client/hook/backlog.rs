@@ -17,9 +17,9 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use super::content::short_hash;
-use super::mapping::text_of;
 use super::{HookResult, files};
 use crate::base::text::UTF8_BOM;
+use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::HookCommand;
 use crate::wire::json::value_at;
 pub(super) use lock::SendingLock;
@@ -200,9 +200,12 @@ impl EventBacklog {
     }
 }
 
-/// Returns an event's session, or "" if it has none.
+/// Returns an event's session, or "" if it has none. Every hook calls this for the whole file, so it parses only that
+/// value. Hooks write the attribute before the payload, and their only event without it has an empty payload.
 pub(super) fn session_of(event: &str) -> String {
-    value_at(event, 0).and_then(|event| text_of(event, "session")).unwrap_or_default()
+    const NAME: &str = r#""session":"#;
+    let value = event.find(NAME).and_then(|start| value_at(event, start + NAME.len()));
+    value.map(|value| attribute_text(value).into_owned()).unwrap_or_default()
 }
 
 fn line_of(event: &str) -> String {

@@ -22,8 +22,9 @@ use crate::wire::json::{ObjectWriter, value_at};
 /// The first request is small, so that a hook makes progress over a slow link. Each success doubles the size.
 const FIRST_BATCH_BYTES: usize = 16 << 10;
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// The longest that the background process waits for a rate limit before it repeats a request.
-const RATE_DELAY_MAX: Duration = Duration::from_secs(60);
+/// The longest that the background process waits for a rate limit while it holds a session's lock. For a longer delay,
+/// it releases the lock and starts the session again.
+const RATE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct BacklogDelivery<'a> {
     pub(super) backlog: &'a EventBacklog,
@@ -56,13 +57,14 @@ impl BacklogDelivery<'_> {
         };
         let timeout = DEFAULT_TIMEOUT.max(self.command.timeout);
         // Refused events count towards a rate limit too. Starting again after each 429 would never get past one.
-        let post = |body: &str| {
-            let result = self.post(body, timeout);
-            let Err(LinkError::Refused(RelayRefusal { status: 429, retry_after: Some(delay), .. })) = result else {
-                return result;
-            };
-            thread::sleep(delay.min(RATE_DELAY_MAX));
-            self.post(body, timeout)
+        let post = |body: &str| match self.post(body, timeout) {
+            Err(LinkError::Refused(RelayRefusal { status: 429, retry_after: Some(delay), .. }))
+                if delay <= RATE_DELAY_MAX =>
+            {
+                thread::sleep(delay);
+                self.post(body, timeout)
+            }
+            result => result,
         };
         self.backlog.drain(Instant::now(), is_down, |lock| {
             self.send_with(lock, &self.backlog.events(&lock.session)?, &post).map(drop)

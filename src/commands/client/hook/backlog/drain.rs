@@ -29,13 +29,15 @@ impl EventBacklog {
         own_session: &str,
         was_accepted: bool,
     ) -> io::Result<bool> {
-        let mut oldest_events = String::new();
+        let (mut oldest_events, mut is_needed) = (String::new(), false);
         for (session, event) in self.oldest_events()? {
-            if session != own_session && self.try_sender(&session)?.is_some() {
+            // The hook's own session counts here, so that the hooks of all refused sessions share one record.
+            if self.try_sender(&session)?.is_some() {
                 oldest_events += &event;
+                is_needed |= session != own_session;
             }
         }
-        if oldest_events.is_empty() {
+        if !is_needed {
             return Ok(false);
         }
         let record = self.path.with_extension(if was_accepted { "after-success" } else { "after-refusal" });
@@ -179,6 +181,7 @@ mod tests {
         assert!(!claim(true), "the session's own hook is sending");
         drop(sending);
         assert_eq!([false, false, true, true].map(claim), [true, false, true, false]);
+        assert!(!backlog.claim_handover("b", false).unwrap(), "another refused session changes nothing");
         set_age(&backlog.path.with_extension("after-success"), 61);
         assert_eq!([true, true].map(claim), [true, false]);
         backlog.append(&[r#"{"session":"c"}"#.to_owned()]).unwrap();
