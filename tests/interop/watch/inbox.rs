@@ -139,3 +139,29 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     page.wait_for("#login", "requires a token");
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
+
+#[test]
+fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#link", "live");
+    for (seq, tool, request) in [(0, "shell", "ls -l"), (2, "shell", "ls"), (4, "edit", "a.txt")] {
+        let (id, data) = (format!("q{seq}"), format!(r#"{{"prompt":"Permission requested: {tool} — {request}"}}"#));
+        relay.publish(&[
+            event("s", seq).kind("attention.requested").id(&id).text("subject", tool).data(&data).build(),
+            event("s", seq + 1)
+                .kind("attention.timeout")
+                .text("subject", &id)
+                .data(r#"{"respond_via":["oob"]}"#)
+                .build(),
+        ]);
+    }
+    wait_for_count(&mut page, "#questions .terminal", 3);
+    relay.publish(&[
+        event("s", 6).kind("tool.requested").text("subject", "shell").data(r#"{"args":{"command":"ls"}}"#).build(),
+        event("s", 7).kind("tool.requested").text("subject", "edit").build(),
+    ]);
+    wait_for_count(&mut page, "#questions .terminal", 1);
+    page.wait_for("#questions .terminal", "ls -l");
+}

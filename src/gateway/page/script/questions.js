@@ -188,7 +188,9 @@ class Questions {
       // Qwen Code asks before it reports a call, so its questions name none. A call then ends only one of them.
       const unnamed = over.filter((question) => !question.event?.cause);
       const command = asText(mainArgument(data.args ?? data.args_redacted));
-      const quoting = unnamed.find((question) => command && asText(question.event?.data.prompt)?.includes(command));
+      const ofTool = unnamed.filter((question) => question.event?.subject === event.subject);
+      const quotes = (/** @type {string} */ text) => unnamed.find((question) => command && `${asText(question.event?.data.prompt)}\n`.includes(text));
+      const quoting = quotes(`— ${command}\n`) ?? quotes(`— ${command} (`) ?? quotes(`${command}`) ?? ofTool[0];
       const isSpent = all.some(({ closingCall }) => closingCall && (closingCall === id || closingCall === cause));
       const ended = isSpent ? undefined : (quoting ?? unnamed[0]);
       if (ended) ended.closingCall = id;
