@@ -142,6 +142,28 @@ fn cursors_and_positions_resume_evicted_events_across_kills_and_core_counts() {
 }
 
 #[test]
+fn memory_and_disk_replay_the_same_events_when_an_id_is_used_again() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[]);
+    let first = numbered("s", 0..300);
+    relay.publish(&first);
+    let cursor = cursor_now(&relay);
+    let with_id_of = |earlier: usize, seq: u64| {
+        event("s", seq).text("id", first[earlier].parse::<Value>().unwrap()["id"].as_str().unwrap()).build()
+    };
+    // Only the first is new: the second repeats a recent id, and the others an id together with its position.
+    let again = [with_id_of(1, 300), with_id_of(299, 301), first[2].clone(), with_id_of(1, 300)];
+    relay.publish(&again);
+    for is_in_memory in [true, false] {
+        assert_eq!(replay(&relay, &[("from", r#"[{"session":"s","epoch":0,"seq":299}]"#)]), again[..1]);
+        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&[], &again[..1]));
+        assert_eq!(relay.metric("history_pages", "") == 0, is_in_memory);
+        relay.kill();
+        relay = start(&directory, 2, &[]);
+    }
+}
+
+#[test]
 fn a_replay_of_everything_sorts_each_session_by_position() {
     let relay = start(&scratch("history"), 2, &TINY_MEMORY);
     let events = numbered("s", 0..9);

@@ -293,6 +293,8 @@ fn is_due(logged_ms: &mut Option<u64>, now_ms: u64) -> bool {
 /// Numbers a batch's events and stores those that are new and have a session. Returns how many it stored.
 fn append(database: &mut HistoryDatabase, owned: &mut OwnedBatch, now_ms: u64) -> HistoryResult<u64> {
     owned.arrival = database.bounds().last;
+    // Only the database decides what is a duplicate. Otherwise memory could lack an event that the disk has.
+    owned.batch.make_fingerprints_unique(owned.arrival);
     let mut stored = 0;
     for (index, event) in (0..).zip(owned.batch.events()) {
         match incoming(&event) {

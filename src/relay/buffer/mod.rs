@@ -180,11 +180,6 @@ impl SessionBuffer {
         Ok(Admission::Placed { placement, kept: true, evicted })
     }
 
-    /// Returns whether an event with this fingerprint is buffered.
-    pub(crate) fn contains(&self, fingerprint: u128) -> bool {
-        self.table.find(fingerprint).is_some()
-    }
-
     /// Warms the CPU cache for admitting events with these fingerprints.
     pub(crate) fn prefetch(&self, fingerprints: impl ExactSizeIterator<Item = u128>, events_max: usize) {
         self.table.prefetch(fingerprints, events_max);

@@ -74,6 +74,16 @@ impl Batch {
         self.events[range].iter().map(|event| event.meta.fingerprint)
     }
 
+    /// Mixes each event's arrival number into its fingerprint, so that no buffer takes the event for a duplicate.
+    /// `after` is the number before the first event.
+    pub(crate) fn make_fingerprints_unique(&mut self, after: u64) {
+        // An odd multiplier spreads consecutive numbers over the buckets of a hash table.
+        const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+        for (arrival, event) in (after + 1..).zip(&mut self.events) {
+            event.meta.fingerprint ^= u128::from(arrival).wrapping_mul(SPREAD);
+        }
+    }
+
     /// Removes all events and keeps the allocations.
     pub fn clear(&mut self) {
         self.raw.clear();

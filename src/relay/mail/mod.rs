@@ -200,6 +200,14 @@ pub struct OwnedBatch {
     pub(crate) stored_before: Vec<u32>,
 }
 
+impl OwnedBatch {
+    /// Returns whether the history thread found the event at `index` to be a duplicate.
+    #[cold]
+    pub(crate) fn is_stored_before(&self, index: usize) -> bool {
+        self.stored_before.binary_search(&(index as u32)).is_ok()
+    }
+}
+
 /// Identifies an acknowledged batch's origin on the core that received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Receipt {

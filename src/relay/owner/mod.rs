@@ -450,8 +450,8 @@ impl Owner {
             let ordinal = owned.ordinals.get(index).map_or(index as u64, |ordinal| u64::from(*ordinal));
             let mut written = None;
             match event.session() {
-                // A duplicate of an event that only the disk has is delivered live, but must not be replayed twice.
-                Some(session) if !owned.stored_before.is_empty() && self.is_only_stored(owned, index, session) => {
+                // A duplicate of a stored event is delivered live, but must not be replayed twice.
+                Some(_) if !owned.stored_before.is_empty() && owned.is_stored_before(index) => {
                     self.arrival += 1;
                     self.metrics.duplicates.increment();
                 }

@@ -151,14 +151,6 @@ impl Owner {
         }
     }
 
-    /// Returns whether the event at `index` repeats one that is on disk and not in memory.
-    #[cold]
-    pub(super) fn is_only_stored(&self, owned: &OwnedBatch, index: usize, session: &str) -> bool {
-        let fingerprint = owned.batch.event(index).fingerprint();
-        owned.stored_before.binary_search(&(index as u32)).is_ok()
-            && !cold::buffer(&self.directory, session).is_some_and(|buffer| buffer.contains(fingerprint))
-    }
-
     /// Drops the events of a batch that could not be stored, and tells the publisher's core before acknowledging it.
     #[cold]
     pub(super) fn drop_unstored(&mut self, sent: &mut RelayMailQueue, from: CoreId, owned: &OwnedBatch) {
