@@ -273,6 +273,9 @@ fn response(running: RunningRequest) -> Response {
         HistorySubject::Sessions(_) => write_sessions(&mut body, &parts, request.limit, &timeline),
         HistorySubject::Events(..) => parts.iter().for_each(|part| write_events(&mut body, part, timeline.offset())),
     }
+    if parts.iter().any(|part| part.found.has_damage) {
+        body.raw("damaged", b"true");
+    }
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
     body.string("cursor", &timeline.cursor(arrivals()).text());
     if request.is_stored {

@@ -1,5 +1,6 @@
 //! `--history`: events on disk, through crashes, eviction, retention, a full disk and a restored backup.
 
+mod damage;
 mod erasure;
 mod kills;
 

@@ -65,9 +65,10 @@ pub(crate) struct ArchiveWorker {
     failed_ms: Option<u64>,
     /// Whether the current failure to write has been logged, so that its end is logged too.
     is_failure_logged: bool,
-    /// When a failed write and a failed read were last logged.
+    /// When a failed write, a failed read and a damaged event were last logged.
     write_logged_ms: Option<u64>,
     read_logged_ms: Option<u64>,
+    damage_logged_ms: Option<u64>,
 }
 
 impl ArchiveWorker {
@@ -104,6 +105,7 @@ impl ArchiveWorker {
             is_failure_logged: false,
             write_logged_ms: None,
             read_logged_ms: None,
+            damage_logged_ms: None,
         })
     }
 
@@ -252,6 +254,12 @@ impl ArchiveWorker {
             StoredPages { database, shared, owner, lost: lost.max(database.bounds().removed) }.read(parser, request)
         });
         self.metrics.history_pages.increment();
+        if self.database.take_damage() {
+            self.metrics.history_read_errors.increment();
+            if is_due(&mut self.damage_logged_ms, now_ms) {
+                error!("history.db has damaged events, so clients get a notice instead of them; check the disk");
+            }
+        }
         match page {
             Ok(Some(page)) => return post(owner, RelayNotice::Archive(ArchiveMail::Page(reader, page)).into()),
             Ok(None) => {}

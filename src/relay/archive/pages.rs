@@ -20,7 +20,9 @@ use crate::relay::mail::page::{
 use crate::relay::mail::resume::{ResumeStage, ResumeWalk, SessionProgress};
 use crate::relay::owner::replay::ReplayPageWriter;
 use crate::relay::owner::{cold, history};
-use crate::store::history::{EventPlace, HistoryDatabase, HistoryResult, PlaceOrder, StoredSession};
+use crate::store::history::{
+    EventPlace, HistoryDatabase, HistoryResult, PlaceOrder, Placement, ScannedEvent, StoredSession, StoredText,
+};
 
 /// The cost of looking up a session, in skipped events.
 const LOOKUP_COST: usize = 16;
@@ -44,6 +46,10 @@ pub(super) struct StoredPages<'a> {
 }
 
 impl StoredPages<'_> {
+    fn is_wanted(self, filter: &Filter, name: &str) -> bool {
+        self.shared.owners.owner_of(name) == self.owner && filter.admits_session(name)
+    }
+
     /// Reads the next page. Returns `None` if the consumer must resume again, to learn which events it has lost.
     pub(super) fn read(self, parser: &mut Parser, request: PageRequest) -> HistoryResult<Option<Page>> {
         if let ReplayPhase::History(query) = &request.cursor.phase {
@@ -55,7 +61,8 @@ impl StoredPages<'_> {
         let PageRequest { requester, filter, cursor, memory } = request;
         let Cursor { snapshot, announce, live, phase, .. } = cursor;
         let writer = ReplayPageWriter::new(parser, &filter, memory, cold::page_limits(self.shared));
-        let mut reading = StoredPageReader { pages: self, filter: &filter, writer };
+        let has_cursors = matches!(phase, ReplayPhase::Resume(_));
+        let mut reading = StoredPageReader { pages: self, filter: &filter, writer, has_cursors };
         let phase = match phase {
             ReplayPhase::Positions { asked, at } => reading.positions(asked, at, snapshot, announce)?,
             ReplayPhase::Everything(SessionWalk { name, at }) => {
@@ -84,6 +91,8 @@ struct StoredPageReader<'a> {
     pages: StoredPages<'a>,
     filter: &'a Filter,
     writer: ReplayPageWriter<'a>,
+    /// Whether the page is for a cursor subscription.
+    has_cursors: bool,
 }
 
 /// Reads a session from the given progress on. Returns the new progress, unless the session is finished.
@@ -92,7 +101,7 @@ type SessionReader<'a, 'r, C> =
 
 impl<'r> StoredPageReader<'r> {
     fn is_wanted(&self, name: &str) -> bool {
-        self.pages.shared.owners.owner_of(name) == self.pages.owner && self.filter.admits_session(name)
+        self.pages.is_wanted(self.filter, name)
     }
 
     fn session(&mut self, name: &str) -> HistoryResult<Option<StoredSession>> {
@@ -117,10 +126,8 @@ impl<'r> StoredPageReader<'r> {
         Ok(earliest)
     }
 
-    /// Writes an event if it matches the filter. Returns whether it does.
-    fn write(&mut self, place: EventPlace) -> HistoryResult<bool> {
-        let writer = &mut self.writer;
-        Ok(self.pages.database.event(place.arrival, |raw| writer.event(&stored(place, raw)))?.unwrap_or(false))
+    fn write(&mut self, session: &StoredSession, place: EventPlace) -> HistoryResult<bool> {
+        self.pages.database.event(session, place, |text| write_event(&mut self.writer, place, text, self.has_cursors))
     }
 
     /// Writes a session's events by position: those after `from` and `last` that arrived up to `until`. Returns the
@@ -139,7 +146,7 @@ impl<'r> StoredPageReader<'r> {
                 last = Some(event.key());
                 self.writer.charge_skipped(0);
                 if place.arrival <= until && (event.position.is_none() || event.position > from) {
-                    self.write(place)?;
+                    self.write(session, place)?;
                 }
                 Ok(!self.writer.is_full())
             })?;
@@ -254,9 +261,10 @@ impl<'r> StoredPageReader<'r> {
                 return Ok(None);
             }
             reading.begin(session)?;
-            done = reading.by_arrival(std::slice::from_ref(session), (done, until), &mut |writer, _, place, raw| {
-                writer.event(&stored(place, raw));
-            })?;
+            done =
+                reading.by_arrival(std::slice::from_ref(session), (done, until), &mut |writer, _, place, text| {
+                    write_event(writer, place, text, false);
+                })?;
             Ok((done < until).then(|| CatchUpCursor::after(done)))
         })?;
         Ok(match walk {
@@ -288,10 +296,10 @@ impl<'r> StoredPageReader<'r> {
             until
         } else {
             let owner = self.pages.owner;
-            let mut write = |writer: &mut ReplayPageWriter<'_>, name: &str, place: EventPlace, raw: &[u8]| {
+            let mut write = |writer: &mut ReplayPageWriter<'_>, name: &str, place: EventPlace, text: StoredText<'_>| {
                 if point.as_ref().is_none_or(|point| place.arrival > point.after(owner, name)) {
                     writer.session(name, SessionNote::default());
-                    if writer.event(&stored(place, raw)) {
+                    if write_event(writer, place, text, true) {
                         writer.push(PageItem::Covered(place.arrival));
                     }
                 }
@@ -340,12 +348,12 @@ impl<'r> StoredPageReader<'r> {
             let mut next = Vec::new();
             for session in sessions {
                 let places = database.places_arrived(session, (after, end), QUERY_ROWS)?;
-                next.extend(places.into_iter().map(|place| (place, &*session.name)));
+                next.extend(places.into_iter().map(|place| (place, session)));
             }
             next.sort_unstable_by_key(|(place, _)| place.arrival);
             let is_last = next.len() < QUERY_ROWS as usize;
-            for (place, name) in next.into_iter().take(QUERY_ROWS as usize) {
-                database.event(place.arrival, |raw| write(&mut self.writer, name, place, raw))?;
+            for (place, session) in next.into_iter().take(QUERY_ROWS as usize) {
+                database.event(session, place, |text| write(&mut self.writer, &session.name, place, text))?;
                 self.writer.charge_skipped(0);
                 after = place.arrival;
                 if self.writer.is_full() {
@@ -366,17 +374,27 @@ impl<'r> StoredPageReader<'r> {
         (after, until): (u64, u64),
         write: &mut EventWriter<'_>,
     ) -> HistoryResult<u64> {
-        let mut done = after;
-        let is_finished = self.pages.database.scan((after, until), &mut |name, place, raw| {
-            let is_taken = |name: &&str| match sessions {
-                Some(sessions) => sessions.iter().any(|session| *session.name == **name),
-                None => self.is_wanted(name),
+        let (pages, filter, mut done) = (self.pages, self.filter, after);
+        let is_wanted = |name: &str| match sessions {
+            Some(sessions) => sessions.iter().any(|session| *session.name == *name),
+            None => pages.is_wanted(filter, name),
+        };
+        let is_finished = pages.database.scan((after, until), &is_wanted, &mut |event| {
+            let bytes;
+            (done, bytes) = match event {
+                ScannedEvent::Wanted(name, place, text) => {
+                    write(&mut self.writer, name, place, text);
+                    (place.arrival, if let StoredText::Intact(raw) = text { raw.len() } else { 0 })
+                }
+                ScannedEvent::Skipped { arrival, bytes } => (arrival, bytes),
+                ScannedEvent::Missing => {
+                    // Without cursors, a scan reads one session.
+                    let session = sessions.and_then(<[_]>::first).filter(|_| !self.has_cursors);
+                    self.writer.push(damage_notice(session.map(|session| session.highest)));
+                    (done, 0)
+                }
             };
-            if let Some(name) = name.filter(is_taken) {
-                write(&mut self.writer, name, place, raw);
-            }
-            self.writer.charge_skipped(raw.len() / SKIPPED_BYTES);
-            done = place.arrival;
+            self.writer.charge_skipped(bytes / SKIPPED_BYTES);
             !self.writer.is_full()
         })?;
         Ok(if is_finished { until } else { done })
@@ -384,4 +402,21 @@ impl<'r> StoredPageReader<'r> {
 }
 
 /// Adds an event to a page, given its session's name, its place and its JSON text.
-type EventWriter<'a> = dyn FnMut(&mut ReplayPageWriter<'_>, &str, EventPlace, &[u8]) + 'a;
+type EventWriter<'a> = dyn FnMut(&mut ReplayPageWriter<'_>, &str, EventPlace, StoredText<'_>) + 'a;
+
+/// Writes an event if it matches the filter, or a notice if it is damaged. Returns whether the event was written.
+fn write_event(writer: &mut ReplayPageWriter<'_>, place: EventPlace, text: StoredText<'_>, has_cursors: bool) -> bool {
+    match text {
+        StoredText::Intact(raw) => return writer.event(&stored(place, raw)),
+        StoredText::Erased => {}
+        StoredText::Damaged => writer.push(damage_notice(Some(place.placement).filter(|_| !has_cursors))),
+    }
+    false
+}
+
+/// Returns the notice of a damaged event: that the current session continues after a placement, or else a cursor's gap.
+fn damage_notice(placement: Option<Placement>) -> PageItem {
+    let Some(placement) = placement else { return PageItem::Gap(GapReason::Evicted) };
+    let next = position_of(placement).map(|position| Position { seq: position.seq.saturating_add(1), ..position });
+    PageItem::Exhausted { earliest: next.unwrap_or(Position { epoch: 0, seq: 0 }) }
+}

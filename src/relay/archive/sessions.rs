@@ -6,9 +6,10 @@ use crate::engine::service::CoreId;
 use crate::protocol::owners::Owners;
 use crate::relay::buffer::{Key, Marks, ScanOrder, Stored};
 use crate::relay::event::{Outline, Position};
-use crate::relay::owner::history::{RankedSessions, SessionSource};
+use crate::relay::owner::history::{RankedSessions, SessionSource, SourceEvent};
 use crate::store::history::{
     EventPlace, HistoryDatabase, HistoryError, HistoryResult, NO_PLACEMENT, PlaceOrder, Placement, StoredSession,
+    StoredText,
 };
 
 /// A scan reads this many places first, and four times as many with each further query, up to [`PLACES_MAX`].
@@ -125,7 +126,7 @@ impl SessionSource for StoredSessions<'_> {
         Some(session.events.saturating_sub(later))
     }
 
-    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
+    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(SourceEvent<'_>) -> bool) -> bool {
         let Some(session) = self.find(name) else { return true };
         let order = match order {
             ScanOrder::After(key) => PlaceOrder::After(key.map(place_key)),
@@ -133,7 +134,14 @@ impl SessionSource for StoredSessions<'_> {
             ScanOrder::ArrivedAfter(_) | ScanOrder::ArrivedBetween(..) => unreachable!("/history reads by position"),
         };
         let scanned = scan_places(self.database, &session, (order, self.until_ms), &mut |place| {
-            Ok(self.database.event(place.arrival, |raw| visit(stored(place, raw)))?.unwrap_or(true))
+            let key = stored(place, &[]).key();
+            self.database.event(&session, place, |text| {
+                visit(match text {
+                    StoredText::Intact(raw) => SourceEvent::Read(stored(place, raw)),
+                    StoredText::Erased => SourceEvent::Skipped(key),
+                    StoredText::Damaged => SourceEvent::Damaged(key),
+                })
+            })
         });
         self.checked(scanned).unwrap_or(true)
     }

@@ -37,6 +37,8 @@ pub struct HistoryItems {
     pub bytes: usize,
     /// Whether older items may exist.
     pub has_more: bool,
+    /// Whether a damaged event was left out.
+    pub has_damage: bool,
     /// Whether the owner has nothing left to do.
     pub is_finished: bool,
 }

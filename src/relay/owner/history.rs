@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use crate::relay::buffer::{Marks, ScanOrder, Stored};
+use crate::relay::buffer::{Key, Marks, ScanOrder, Stored};
 use crate::relay::capture::{self, Lowered};
 use crate::relay::event::{Capture, Parser};
 use crate::relay::filter::Filter;
@@ -33,6 +33,24 @@ pub(crate) enum SessionRanking {
 /// Session names, each with its rank.
 pub(crate) type RankedSessions = Vec<(u64, Arc<str>)>;
 
+/// An event that a [`SessionSource`] visits.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SourceEvent<'a> {
+    Read(Stored<'a>),
+    /// The event cannot match, so its text was not read.
+    Skipped(Key),
+    Damaged(Key),
+}
+
+impl SourceEvent<'_> {
+    fn key(&self) -> Key {
+        match self {
+            Self::Read(stored) => stored.key(),
+            Self::Skipped(key) | Self::Damaged(key) => *key,
+        }
+    }
+}
+
 /// One owner's sessions, in memory or on disk.
 pub(crate) trait SessionSource {
     /// Returns the rank and name of up to `count` sessions that rank below `before` and that `admits` accepts, highest
@@ -48,7 +66,7 @@ pub(crate) trait SessionSource {
     fn count_until(&self, name: &str, arrival: u64) -> Option<u64>;
 
     /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan.
-    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool;
+    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(SourceEvent<'_>) -> bool) -> bool;
 }
 
 struct BufferedSessions<'a>(&'a Directory, SessionRanking);
@@ -74,8 +92,10 @@ impl SessionSource for BufferedSessions<'_> {
         (buffer.last_arrival() <= arrival).then(|| buffer.len() as u64)
     }
 
-    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
-        self.0.session(name).is_none_or(|session| self.0.scan(session, order, visit))
+    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(SourceEvent<'_>) -> bool) -> bool {
+        self.0
+            .session(name)
+            .is_none_or(|session| self.0.scan(session, order, &mut |stored| visit(SourceEvent::Read(stored))))
     }
 }
 
@@ -152,16 +172,22 @@ struct HistoryReading<'a> {
 }
 
 impl HistoryReading<'_> {
-    /// Returns whether an event belongs in the response.
-    fn matches(&mut self, stored: &Stored<'_>) -> bool {
+    /// Returns an event if it is readable and arrived before the query.
+    fn available<'e>(&mut self, event: SourceEvent<'e>) -> Option<Stored<'e>> {
+        self.found.has_damage |= matches!(event, SourceEvent::Damaged(_));
+        let SourceEvent::Read(stored) = event else { return None };
+        Some(stored).filter(|stored| stored.arrival <= self.until)
+    }
+
+    /// Returns an event's text if the event belongs in the response.
+    fn matching<'e>(&mut self, event: SourceEvent<'e>) -> Option<&'e [u8]> {
         self.scanned += SKIP_COST;
-        if stored.arrival > self.until || excludes_type(self.filter, stored) {
-            return false;
-        }
-        self.scanned += stored.raw.len();
-        self.parser.parse(stored.raw).is_ok_and(|event| {
+        let raw = self.available(event).filter(|stored| !excludes_type(self.filter, stored))?.raw;
+        self.scanned += raw.len();
+        let is_match = self.parser.parse(raw).is_ok_and(|event| {
             self.filter.matches(&event) && self.until_ms.is_none_or(|until| event.time_ms() <= until)
-        })
+        });
+        is_match.then_some(raw)
     }
 
     /// Returns a matching event without the content that the client must not receive.
@@ -207,7 +233,7 @@ impl HistoryReading<'_> {
                 return false;
             }
             let summary = std::mem::take(&mut listing.summary);
-            if summary.count > 0 {
+            if summary.count > 0 && !summary.first.is_empty() {
                 let mut entry = ObjectWriter::with_capacity(summary.first.len() + summary.latest.len() + 128);
                 entry.string("session", &name);
                 entry.number("events", summary.count);
@@ -242,8 +268,8 @@ impl HistoryReading<'_> {
             summary.count = count;
             let ends = [(ScanOrder::After(None), &mut summary.first), (ScanOrder::Before(None), &mut summary.latest)];
             for (order, raw) in ends {
-                source.scan(name, order, &mut |stored| {
-                    if stored.arrival <= self.until {
+                source.scan(name, order, &mut |event| {
+                    if let Some(stored) = self.available(event) {
                         raw.extend_from_slice(stored.raw);
                     }
                     raw.is_empty()
@@ -251,15 +277,15 @@ impl HistoryReading<'_> {
             }
             return true;
         }
-        source.scan(name, ScanOrder::After(summary.after), &mut |stored| {
-            if self.matches(&stored) {
+        source.scan(name, ScanOrder::After(summary.after), &mut |event| {
+            if let Some(raw) = self.matching(event) {
                 if summary.count == 0 {
-                    summary.first = stored.raw.to_vec();
+                    summary.first = raw.to_vec();
                 }
                 summary.count += 1;
-                stored.raw.clone_into(&mut summary.latest);
+                raw.clone_into(&mut summary.latest);
             }
-            summary.after = Some(stored.key());
+            summary.after = Some(event.key());
             self.scanned < self.scan_bytes
         })
     }
@@ -269,19 +295,19 @@ impl HistoryReading<'_> {
         let (source, name) = (self.source, Arc::clone(&listing.session));
         let Some(marks) = source.marks(&name) else { return true };
         if self.limit > 0 && self.filter.admits_session(&name) {
-            let is_at_start = source.scan(&name, ScanOrder::Before(listing.before), &mut |stored| {
+            let is_at_start = source.scan(&name, ScanOrder::Before(listing.before), &mut |event| {
                 self.found.has_more = self.found.items.len() >= self.limit;
                 if self.found.has_more || self.scanned >= self.scan_bytes {
                     return false;
                 }
-                if self.matches(&stored) {
-                    let item = self.render(stored.raw);
+                if let Some(raw) = self.matching(event) {
+                    let item = self.render(raw);
                     if !self.add(0, item) {
                         return false;
                     }
-                    listing.oldest_item = Some(stored.key());
+                    listing.oldest_item = Some(event.key());
                 }
-                listing.before = Some(stored.key());
+                listing.before = Some(event.key());
                 true
             });
             if !is_at_start && !self.found.has_more {
@@ -294,6 +320,9 @@ impl HistoryReading<'_> {
             let is_shorter = listing.lowest.is_some_and(|lowest| marks.lowest_admitted() > Some(lowest));
             listing.evicted = self.limit > 0 && !self.found.has_more && (marks.has_evicted() || is_shorter);
             listing.lowest = marks.lowest_admitted();
+        } else {
+            // The notice would confirm that the session exists.
+            self.found.has_damage = false;
         }
         true
     }
@@ -304,7 +333,8 @@ impl HistoryReading<'_> {
         let mut is_allowed = may_know(self.filter, &listing.session, marks.agent())
             || publish.is_some_and(|grants| reveals(grants, &listing.session, marks.agent()));
         if !is_allowed {
-            self.source.scan(&listing.session, ScanOrder::Before(None), &mut |stored| {
+            self.source.scan(&listing.session, ScanOrder::Before(None), &mut |event| {
+                let SourceEvent::Read(stored) = event else { return true };
                 let mut grants = self.filter.grants().into_iter().chain(publish);
                 is_allowed = stored.position.is_some()
                     && self.parser.parse(stored.raw).is_ok_and(|event| grants.any(|grants| grants.allows(&event)));

@@ -2,11 +2,12 @@
 
 use rusqlite::params;
 
+use super::checksum::{SegmentRowHead, text_sum};
 use super::rows::{EventPlace, HistoryResult, IncomingEvent};
 use super::{HistoryDatabase, index};
 
 /// The bytes that an event takes in its segment in addition to its JSON text.
-pub(super) const ROW_BYTES: u64 = 40;
+pub(super) const ROW_BYTES: u64 = 48;
 
 impl HistoryDatabase {
     /// Gives an event the next arrival number and stores it. Returns false if it is a duplicate, which takes only the
@@ -26,15 +27,19 @@ impl HistoryDatabase {
             return Ok(false);
         }
         let (session, is_sequenced) = (open.session(), event.position.is_some());
-        let (placement @ (epoch, seq), id) = (event.position.unwrap_or(session.highest), session.id.cast_signed());
+        let placement @ (epoch, seq) = event.position.unwrap_or(session.highest);
         let IncomingEvent { identity, time_ms, json, .. } = *event;
-        let values = params![arrival.cast_signed(), id, epoch, seq, is_sequenced, identity, time_ms, json];
+        let place = EventPlace { placement, arrival, is_sequenced, identity, time_ms };
+        let head = SegmentRowHead { session: session.id, place, distance: arrival.wrapping_sub(self.last_stored) };
+        let [number, id, distance] = [arrival, head.session, head.distance].map(u64::cast_signed);
+        let sums = (head.sum(), text_sum(json));
+        let values = params![number, id, epoch, seq, is_sequenced, identity, time_ms, distance, sums.0, sums.1, json];
         self.connection.prepare_cached(&segment.insert)?.execute(values)?;
-        if !open.add(EventPlace { placement, arrival, is_sequenced, identity, time_ms }) {
+        if !open.add(place) {
             self.bounds.disordered = arrival;
         }
         let is_full = open.is_full();
-        self.bounds.last = arrival;
+        (self.bounds.last, self.last_stored) = (arrival, arrival);
         self.segment_bytes += ROW_BYTES + json.len() as u64;
         self.unchecked_bytes += ROW_BYTES + json.len() as u64;
         if is_full {

@@ -4,7 +4,10 @@
 //! Rows of a segment never move, because they are only appended, and overwritten with zeros of the same length. The
 //! rows of `session` do move, so that table is rebuilt.
 
+use rusqlite::params;
+
 use super::HistoryDatabase;
+use super::checksum::ERASED_SUM;
 use super::read::PlaceOrder;
 use super::rows::{HistoryResult, StoredSession};
 
@@ -12,6 +15,8 @@ use super::rows::{HistoryResult, StoredSession};
 const STEP_EVENTS: u32 = if cfg!(test) { 3 } else { 512 };
 /// A commit also ends once it has overwritten this many bytes of events.
 const STEP_EVENT_BYTES: i64 = 2 << 20;
+/// The columns of an erased event. The parameter is [`ERASED_SUM`].
+const ZEROED: &str = "json = zeroblob(length(json)), text_sum = ?2";
 /// How many failed erasures are remembered.
 const HALF_ERASED_MAX: usize = 16;
 
@@ -70,8 +75,9 @@ impl HistoryDatabase {
                 let mut bytes = 0;
                 for place in &places {
                     let Some((first, _)) = database.segments.range(..=place.arrival).next_back() else { continue };
-                    let update = format!("UPDATE event_{first} SET json = zeroblob(length(json)) WHERE arrival = ?1");
-                    database.connection.prepare_cached(&update)?.execute([place.arrival.cast_signed()])?;
+                    let update = format!("UPDATE event_{first} SET {ZEROED} WHERE arrival = ?1");
+                    let values = params![place.arrival.cast_signed(), ERASED_SUM];
+                    database.connection.prepare_cached(&update)?.execute(values)?;
                     let select = format!("SELECT coalesce(sum(length(json)), 0) FROM event_{first} WHERE arrival = ?1");
                     let mut select = database.connection.prepare_cached(&select)?;
                     bytes += select.query_row([place.arrival.cast_signed()], |row| row.get::<_, i64>(0))?;

@@ -9,7 +9,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, ffi, params};
 
 use super::HistoryDatabase;
 use super::rows::{EventPlace, HistoryResult, IncomingEvent, NO_PLACEMENT, StoredSession, unsigned};
@@ -203,13 +203,19 @@ impl HistoryDatabase {
         self.index_queue.clear();
         self.unindexed_name_bytes = 0;
         let mut newest = Vec::new();
-        self.scan_segments(indexed_until, u64::MAX, &mut |id, place, _| {
-            newest.push((id, place));
+        self.scan_segments(indexed_until, u64::MAX, &mut |row| {
+            // Without its session and position, an event's loss could not be reported to those who resume by position.
+            let Some(row) = row else {
+                let reason = "one of the newest events is missing or unreadable".to_owned();
+                return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(reason)));
+            };
+            newest.push((row.head.session, row.head.place));
             Ok(true)
         })?;
         let mut rows: HashMap<u64, Option<StoredSession>> = HashMap::new();
         for (id, place) in newest {
             self.bounds.last = self.bounds.last.max(place.arrival);
+            self.last_stored = self.last_stored.max(place.arrival);
             if let Entry::Vacant(vacant) = rows.entry(id) {
                 vacant.insert(self.name_of(id)?.map(|name| self.session_row(&name)).transpose()?.flatten());
             }

@@ -9,6 +9,7 @@
 
 mod append;
 mod backup;
+mod checksum;
 mod erase;
 mod index;
 mod read;
@@ -19,7 +20,7 @@ mod space;
 #[cfg(test)]
 mod tests;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
@@ -30,8 +31,9 @@ use rusqlite::{Connection, params};
 use super::StoreError;
 use super::directory::{self, DataDirectory};
 pub(super) use backup::mark_copy;
+pub(crate) use checksum::StoredText;
 use index::UnindexedSession;
-pub(crate) use read::PlaceOrder;
+pub(crate) use read::{PlaceOrder, ScannedEvent};
 pub(crate) use retention::RetentionLimits;
 use retention::SegmentTable;
 pub(crate) use rows::{
@@ -41,6 +43,7 @@ pub(crate) use rows::{
 
 /// The database's name in the data directory.
 pub(crate) const HISTORY_FILE: &str = "history.db";
+const LOG_FILE: &str = "history.db-wal";
 const LOCK: &str = "history.lock";
 /// How many processes are remembered. A cursor of an earlier one gets a gap notice.
 const PROCESSES_MAX: i64 = 1024;
@@ -55,6 +58,10 @@ pub(crate) struct HistoryDatabase {
     directory: DataDirectory,
     limits: RetentionLimits,
     bounds: ArrivalBounds,
+    /// The arrival number of the last event that was stored, or 0.
+    last_stored: u64,
+    /// Whether a query has met a damaged event since [`HistoryDatabase::take_damage`].
+    has_met_damage: Cell<bool>,
     /// Whether the next commit must write `bounds`, because they cannot be derived from the events.
     has_unsaved_bounds: bool,
     /// The processes that the next commit must record.
@@ -89,6 +96,7 @@ impl HistoryDatabase {
     pub(crate) fn open(path: &Path, limits: RetentionLimits) -> Result<Self, StoreError> {
         let mut directory = DataDirectory::create_and_lock(path, LOCK)?;
         let file = path.join(HISTORY_FILE);
+        check_emptied(&directory, &file)?;
         directory::create_private(&file)?;
         let connection = schema::open(&file, limits.log_bytes())?;
         directory.watch(&file);
@@ -104,6 +112,8 @@ impl HistoryDatabase {
             directory,
             limits,
             bounds: ArrivalBounds::default(),
+            last_stored: 0,
+            has_met_damage: Cell::new(false),
             has_unsaved_bounds: false,
             new_processes: Vec::new(),
             segments: BTreeMap::new(),
@@ -138,13 +148,14 @@ impl HistoryDatabase {
 
     /// Loads the fields from the file. The time that this takes does not depend on the number of stored events.
     fn load(&mut self) -> rusqlite::Result<()> {
-        let select = "SELECT last_arrival, removed_until, erased_until, disordered_until, indexed_until FROM state";
+        let select = "SELECT last_arrival, removed_until, erased_until, disordered_until, indexed_until, last_stored \
+                      FROM state";
         let indexed_until;
-        (self.bounds, indexed_until) = self.connection.query_row(select, [], |row| {
+        (self.bounds, indexed_until, self.last_stored) = self.connection.query_row(select, [], |row| {
             let number = |column| rows::unsigned(row, column);
             let bounds =
                 ArrivalBounds { last: number(0)?, removed: number(1)?, erased: number(2)?, disordered: number(3)? };
-            Ok((bounds, number(4)?))
+            Ok((bounds, number(4)?, number(5)?))
         })?;
         self.names.get_mut().clear();
         self.load_segments()?;
@@ -205,8 +216,9 @@ impl HistoryDatabase {
         if self.has_unsaved_bounds {
             let ArrivalBounds { last, removed, erased, disordered } = self.bounds;
             let update = "UPDATE state SET last_arrival = ?1, removed_until = ?2, erased_until = ?3, \
-                          disordered_until = ?4, indexed_until = ?5";
-            let numbers = [last, removed, erased, disordered, self.indexed_until()].map(u64::cast_signed);
+                          disordered_until = ?4, indexed_until = ?5, last_stored = ?6";
+            let numbers =
+                [last, removed, erased, disordered, self.indexed_until(), self.last_stored].map(u64::cast_signed);
             self.connection.prepare_cached(update)?.execute(numbers)?;
         }
         for ProcessRow { id, cores, keys, began_after, is_imported } in &self.new_processes {
@@ -289,4 +301,21 @@ impl HistoryDatabase {
     pub(crate) fn fail_commits(&mut self, fails: bool) {
         self.fails_commits = fails;
     }
+}
+
+/// Reports a database file that exists but is empty. SQLite would take it for a new one, and delete its log.
+fn check_emptied(directory: &DataDirectory, file: &Path) -> Result<(), StoreError> {
+    // SQLite also takes a file of one byte for empty.
+    if !file.exists() || directory.file_bytes(HISTORY_FILE) > 1 {
+        return Ok(());
+    }
+    if directory.file_bytes(LOG_FILE) > 0 {
+        return Err(StoreError::Damaged(file.to_owned(), format!("it is empty, but {LOG_FILE} is not")));
+    }
+    // A first start that was interrupted leaves such a file too, so the relay must not refuse it.
+    tracing::warn!(
+        path = %file.display(),
+        "history.db is empty, so the history begins again; if it held events, stop the relay and restore a backup"
+    );
+    Ok(())
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use rusqlite::{OptionalExtension, Rows, params};
 
 use super::HistoryDatabase;
+use super::checksum::{SegmentRow, StoredText};
 use super::rows::{EventPlace, HistoryResult, Placement, StoredSession, unsigned};
 
 /// The cache of names is emptied when it has this many.
@@ -30,16 +31,19 @@ pub(crate) enum PlaceOrder {
     Before(Option<(Placement, u64)>),
 }
 
-/// Receives an event's session id, its place and its JSON text. Returns whether to continue.
-type SegmentVisitor<'a> = dyn FnMut(u64, EventPlace, &[u8]) -> rusqlite::Result<bool> + 'a;
-
-/// Receives an event's session name, its place and its JSON text. Returns whether to continue.
-type EventVisitor<'a> = dyn FnMut(Option<&str>, EventPlace, &[u8]) -> bool + 'a;
-
-/// Returns whether an event's text has been overwritten by an erasure.
-fn is_erased(json: &[u8]) -> bool {
-    json.first().is_none_or(|first| *first == 0)
+/// What a scan finds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ScannedEvent<'a> {
+    /// An event of a wanted session, with the session's name.
+    Wanted(&'a str, EventPlace, StoredText<'a>),
+    /// An event that is erased or not wanted.
+    Skipped { arrival: u64, bytes: usize },
+    /// Events are damaged so badly that their sessions are unknown. The scan continues in any case.
+    Missing,
 }
+
+/// Receives a row, or `None` where rows are missing. Returns whether to continue after a row.
+type SegmentVisitor<'a> = dyn FnMut(Option<SegmentRow<'_>>) -> rusqlite::Result<bool> + 'a;
 
 impl HistoryDatabase {
     /// Returns the summary of a session.
@@ -165,40 +169,97 @@ impl HistoryDatabase {
         self.unindexed.get(&session.name).map_or(&[], |open| open.waiting())
     }
 
-    /// Passes an event's JSON text to `visit`. Returns `None` if the event is not stored.
-    pub(crate) fn event<T>(&self, arrival: u64, visit: impl FnOnce(&[u8]) -> T) -> HistoryResult<Option<T>> {
-        let Some((_, segment)) = self.segments.range(..=arrival).next_back() else { return Ok(None) };
+    /// Passes the JSON text of a session's event to `visit`.
+    pub(crate) fn event<T>(
+        &self,
+        session: &StoredSession,
+        place: EventPlace,
+        visit: impl FnOnce(StoredText<'_>) -> T,
+    ) -> HistoryResult<T> {
+        let Some((_, segment)) = self.segments.range(..=place.arrival).next_back() else {
+            return Ok(visit(self.noted(StoredText::Damaged)));
+        };
         let mut statement = self.connection.prepare_cached(&segment.select_one)?;
-        let found = statement.query_row([arrival.cast_signed()], |row| {
-            Ok(Some(row.get_ref(0)?.as_blob()?).filter(|json| !is_erased(json)).map(visit))
-        });
-        Ok(found.optional()?.flatten())
+        let mut rows = statement.query([place.arrival.cast_signed()])?;
+        // The index has no checksum, so its entry must agree with the row.
+        let is_expected = |row: &SegmentRow<'_>| row.head.session == session.id && row.head.place == place;
+        let row = rows.next()?.and_then(SegmentRow::of_row).filter(is_expected);
+        Ok(visit(self.noted(row.map_or(StoredText::Damaged, |row| row.text()))))
     }
 
-    /// Visits the session name, place and JSON text of the events with an arrival number in `(after, until]`, until
-    /// `visit` returns false. An erased event has no session. Returns whether all were visited.
-    pub(crate) fn scan(&self, (after, until): (u64, u64), visit: &mut EventVisitor<'_>) -> HistoryResult<bool> {
-        Ok(self.scan_segments(after, until, &mut |id, place, json| {
-            let name = if is_erased(json) { None } else { self.name_of(id)? };
-            Ok(visit(name.as_deref(), place, json))
+    fn noted<'a>(&self, text: StoredText<'a>) -> StoredText<'a> {
+        if matches!(text, StoredText::Damaged) {
+            self.has_met_damage.set(true);
+        }
+        text
+    }
+
+    /// Returns whether a query has met a damaged event since the last call.
+    pub(crate) fn take_damage(&mut self) -> bool {
+        self.has_met_damage.take()
+    }
+
+    /// Visits the events with an arrival number in `(after, until]`, until `visit` returns false. `is_wanted` selects
+    /// sessions by name. Returns whether all events were visited.
+    pub(crate) fn scan(
+        &self,
+        (after, until): (u64, u64),
+        is_wanted: &dyn Fn(&str) -> bool,
+        visit: &mut dyn FnMut(ScannedEvent<'_>) -> bool,
+    ) -> HistoryResult<bool> {
+        Ok(self.scan_segments(after, until, &mut |row| {
+            let Some(row) = row else {
+                self.has_met_damage.set(true);
+                return Ok(visit(ScannedEvent::Missing));
+            };
+            if !row.is_erased() {
+                match self.name_of(row.head.session)? {
+                    Some(name) if is_wanted(&name) => {
+                        return Ok(visit(ScannedEvent::Wanted(&name, row.head.place, self.noted(row.text()))));
+                    }
+                    Some(_) => {}
+                    None => {
+                        self.has_met_damage.set(true);
+                        visit(ScannedEvent::Missing);
+                    }
+                }
+            }
+            Ok(visit(ScannedEvent::Skipped { arrival: row.head.place.arrival, bytes: row.text_bytes() }))
         })?)
     }
 
+    /// Visits the rows in `(after, until]`. A damaged arrival number must not end the scan, so only an intact row does.
     pub(super) fn scan_segments(
         &self,
         after: u64,
         until: u64,
         visit: &mut SegmentVisitor<'_>,
     ) -> rusqlite::Result<bool> {
-        let first = self.segments.range(..=after).next_back().map_or(0, |(first, _)| *first);
-        for (_, segment) in self.segments.range(first..).take_while(|(first, _)| **first <= until) {
-            let mut statement = self.connection.prepare_cached(&segment.select_range)?;
-            let mut rows = statement.query([clamped(after), clamped(until)])?;
+        let mut done = after.max(self.bounds.removed);
+        if done >= until {
+            return Ok(true);
+        }
+        let first = self.segments.range(..=done).next_back().map_or(0, |(first, _)| *first);
+        for (_, segment) in self.segments.range(first..) {
+            let mut statement = self.connection.prepare_cached(&segment.select_after)?;
+            let mut rows = statement.query([clamped(done)])?;
             while let Some(row) = rows.next()? {
-                if !visit(unsigned(row, 6)?, EventPlace::of_row(row)?, row.get_ref(7)?.as_blob()?)? {
+                let Some(row) = SegmentRow::of_row(row).filter(|row| row.head.place.arrival > done) else { continue };
+                let arrival = row.head.place.arrival;
+                if arrival - done > row.head.distance {
+                    visit(None)?;
+                }
+                if arrival <= until && !visit(Some(row))? {
                     return Ok(false);
                 }
+                if arrival >= until {
+                    return Ok(true);
+                }
+                done = arrival;
             }
+        }
+        if self.last_stored > done {
+            visit(None)?;
         }
         Ok(true)
     }

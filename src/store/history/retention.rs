@@ -10,6 +10,7 @@ use rusqlite::params;
 
 use super::HistoryDatabase;
 use super::append::ROW_BYTES;
+use super::checksum::SegmentRow;
 use super::index::INDEX_LAG;
 use super::read::collect_names;
 use super::rows::{EventPlace, HistoryResult, StoredSession, unsigned};
@@ -67,20 +68,17 @@ pub(super) struct SegmentTable {
     closes_ms: u64,
     pub(super) insert: String,
     pub(super) select_one: String,
-    pub(super) select_range: String,
+    pub(super) select_after: String,
 }
 
 impl SegmentTable {
     fn new(first: u64, closes_ms: u64) -> Self {
-        let columns = EventPlace::COLUMNS;
+        let select = format!("SELECT {}, {} FROM event_{first}", EventPlace::COLUMNS, SegmentRow::COLUMNS);
         Self {
             closes_ms,
-            insert: format!("INSERT INTO event_{first} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)"),
-            select_one: format!("SELECT json FROM event_{first} WHERE arrival = ?1"),
-            select_range: format!(
-                "SELECT {columns}, session, json FROM event_{first} WHERE arrival > ?1 AND arrival <= ?2 \
-                 ORDER BY arrival"
-            ),
+            insert: format!("INSERT INTO event_{first} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)"),
+            select_one: format!("{select} WHERE arrival = ?1"),
+            select_after: format!("{select} WHERE arrival > ?1 ORDER BY arrival"),
         }
     }
 }
@@ -201,7 +199,7 @@ impl HistoryDatabase {
             let Some((first, _)) = database.segments.pop_first() else { return Ok(()) };
             // Numbers without an event may follow the segment's last one. A cursor there has missed nothing.
             let select = format!("SELECT coalesce(max(arrival), 0) FROM event_{first}");
-            let last = database.connection.query_row(&select, [], |row| unsigned(row, 0))?;
+            let last = database.connection.query_row(&select, [], |row| unsigned(row, 0))?.min(end);
             database.connection.execute(&format!("DROP TABLE event_{first}"), [])?;
             database.connection.execute("DELETE FROM segment WHERE first_arrival = ?1", [first.cast_signed()])?;
             database.bounds.removed = database.bounds.removed.max(last);

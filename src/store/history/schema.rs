@@ -19,9 +19,10 @@ const MIGRATIONS: &[&str] = &["
         removed_until INTEGER NOT NULL,
         erased_until INTEGER NOT NULL,
         disordered_until INTEGER NOT NULL,
-        indexed_until INTEGER NOT NULL
+        indexed_until INTEGER NOT NULL,
+        last_stored INTEGER NOT NULL
     ) STRICT;
-    INSERT INTO state VALUES (0, 0, 0, 0, 0);
+    INSERT INTO state VALUES (0, 0, 0, 0, 0, 0);
     CREATE TABLE process (
         number INTEGER PRIMARY KEY,
         id INTEGER NOT NULL,
@@ -72,6 +73,9 @@ pub(super) const SEGMENT_COLUMNS: &str = "(
     is_sequenced INTEGER NOT NULL,
     identity INTEGER NOT NULL,
     time_ms INTEGER NOT NULL,
+    distance INTEGER NOT NULL,
+    head_sum INTEGER NOT NULL,
+    text_sum BLOB NOT NULL,
     json BLOB NOT NULL
 ) STRICT";
 

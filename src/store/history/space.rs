@@ -4,9 +4,8 @@
 //! are therefore refused while there is still room to copy the log into the database and to drop a segment.
 
 use super::rows::{HistoryError, HistoryResult};
-use super::{HISTORY_FILE, HistoryDatabase};
+use super::{HISTORY_FILE, HistoryDatabase, LOG_FILE};
 
-const LOG_FILE: &str = "history.db-wal";
 /// The most that one step of indexing, sweeping or shrinking writes.
 const STEP_BYTES: u64 = 4 << 20;
 /// Room for the pages that every commit rewrites.

@@ -49,11 +49,25 @@ fn seqs(
         let Some(place) = places.last() else { return seqs };
         last = Some(place.key());
         for place in places {
-            let text = database.event(place.arrival, <[u8]>::to_vec).unwrap().unwrap();
-            assert_eq!(text, format!("{}:{}", session.name, place.placement.1).as_bytes());
+            let expected = format!("{}:{}", session.name, place.placement.1);
+            database.event(session, place, |text| assert_eq!(text, StoredText::Intact(expected.as_bytes()))).unwrap();
             seqs.push(place.placement.1);
         }
     }
+}
+
+/// Returns the arrival numbers of the intact events in a range, with `None` for each report of damage.
+fn scanned(database: &HistoryDatabase, range: (u64, u64)) -> HistoryResult<Vec<Option<u64>>> {
+    let mut found = Vec::new();
+    database.scan(range, &|_| true, &mut |event| {
+        match event {
+            ScannedEvent::Wanted(_, place, StoredText::Intact(_)) => found.push(Some(place.arrival)),
+            ScannedEvent::Wanted(..) | ScannedEvent::Missing => found.push(None),
+            ScannedEvent::Skipped { .. } => {}
+        }
+        true
+    })?;
+    Ok(found)
 }
 
 proptest! {
@@ -106,6 +120,9 @@ proptest! {
                     expected.reverse();
                     assert_eq!(seqs(database, &session, PlaceOrder::Before), expected);
                 }
+                let mut arrivals: Vec<Option<u64>> = model.values().copied().map(Some).collect();
+                arrivals.sort_unstable();
+                assert_eq!(scanned(database, (0, u64::MAX))?, arrivals);
                 latest.sort_unstable_by(|one, other| other.cmp(one));
                 let mut listed = database.latest_sessions(u64::MAX, i64::MAX, 9, &mut |_| true)?.0;
                 listed.retain(|(arrival, _)| *arrival > database.bounds().removed);
@@ -243,4 +260,38 @@ fn large_events_are_erased_in_several_commits() {
 #[test]
 fn a_database_without_tables_can_be_backed_up() {
     assert_eq!(super::backup::mark_copy(&Connection::open_in_memory().unwrap()), Ok(()));
+}
+
+#[test]
+fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
+    let changes = ["json = X'7b7d'", "json = zeroblob(3), text_sum = zeroblob(4)", "arrival = 900", "arrival = 0"];
+    let columns = ["session", "epoch", "seq", "identity", "time_ms", "distance", "head_sum"];
+    let changes = changes.map(String::from).into_iter().chain(columns.map(|name| format!("{name} = {name} + 1")));
+    let statements = changes.map(|change| format!("UPDATE event_1 SET {change}")).chain(["DELETE FROM event_1".into()]);
+    for (statement, damaged) in statements.flat_map(|statement| [1, 2, 3].map(|row| (statement.clone(), row))) {
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
+        while database.tidy().unwrap() {}
+        database.connection.execute(&format!("{statement} WHERE arrival = {damaged}"), []).unwrap();
+        database.forget_memory();
+        let expected = [1, 2, 3].map(|arrival| Some(arrival).filter(|_| arrival != damaged));
+        assert_eq!(scanned(&database, (0, 3)).unwrap(), expected, "{statement}");
+        assert!(database.take_damage() && !database.take_damage());
+        assert_eq!(scanned(&database, (damaged, 3)).unwrap(), expected[damaged as usize..], "{statement}");
+        let session = database.session("s").unwrap().unwrap();
+        for place in database.places(&session, PlaceOrder::After(None), i64::MAX, 9).unwrap() {
+            let is_damaged = database.event(&session, place, |text| text == StoredText::Damaged).unwrap();
+            assert_eq!(is_damaged, place.arrival == damaged, "{statement}");
+        }
+    }
+}
+
+#[test]
+fn startup_refuses_an_unindexed_event_whose_position_is_damaged() {
+    let directory = TemporaryDirectory::new();
+    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
+    database.connection.execute("UPDATE event_1 SET seq = 9 WHERE arrival = 2", []).unwrap();
+    drop(database);
+    assert!(matches!(HistoryDatabase::open(&directory.0, LIMITS), Err(StoreError::Damaged(..))));
 }

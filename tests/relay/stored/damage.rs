@@ -1,0 +1,81 @@
+//! A `history.db` that is damaged, truncated or emptied: no event is lost without a notice.
+
+use super::*;
+
+const MARK: &str = "soon-to-be-damaged";
+
+/// Overwrites the start of every copy of [`MARK`] in the directory's database.
+fn overwrite_mark(directory: &Path, byte: u8) {
+    let path = directory.join("history.db");
+    let mut bytes = fs::read(&path).unwrap();
+    let offsets: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(MARK.as_bytes())).collect();
+    assert!(!offsets.is_empty());
+    offsets.into_iter().for_each(|at| bytes[at] = byte);
+    fs::write(path, bytes).unwrap();
+}
+
+/// Reads a cursor replay in order. A gap notice appears as `gap`.
+fn with_gaps(mut stream: CursorStream) -> Vec<String> {
+    let messages = std::iter::from_fn(|| stream.message()).take_while(|message| *message != Received::Live);
+    let text = |message| match message {
+        Received::Event(text) | Received::Notice(text, _) => Some(text),
+        Received::Live | Received::Cursor => None,
+    };
+    messages.filter_map(text).collect()
+}
+
+#[test]
+fn every_kind_of_read_reports_a_damaged_event_and_continues_after_it() {
+    // The first change leaves valid JSON, and the second does not.
+    for byte in [b'm', 0] {
+        let directory = scratch("history");
+        let mut relay = start(&directory, 2, &[]);
+        let (cursor, mut events) = (cursor_now(&relay), numbered("s", 0..5));
+        events[2] = event("s", 2).data(&format!(r#"{{"text":"{MARK}"}}"#)).build();
+        relay.publish(&events);
+        assert!(relay.term().success());
+        overwrite_mark(&directory, byte);
+        let relay = start(&directory, 2, &[]);
+        events[2] = "gap".to_owned();
+        for filter in ["{}", r#"{"session":"s"}"#, r#"{"type":"run.*"}"#] {
+            assert_eq!(with_gaps(CursorStream::resume(&relay, filter, &cursor)), events, "{filter}");
+        }
+        assert_eq!(with_gaps(CursorStream::open(&relay, &[("cursor", "start")], &[])), events);
+        assert_eq!(with_gaps(CursorStream::resume(&relay, r#"{"session":"other"}"#, &cursor)), [""; 0]);
+        for (from, skipped) in [("all", 0), (r#"[{"session":"s","epoch":0,"seq":0}]"#, 1)] {
+            let mut messages = Sse::replay(&relay, &[("from", from)]);
+            assert_eq!(messages.remove(2 - skipped), Message::Comment("replay-exhausted s 0:3".to_owned()));
+            let received: Vec<&str> = messages.iter().map(Message::data).collect();
+            assert_eq!(received, [&events[skipped..2], &events[3..]].concat());
+        }
+        let page = relay.get("/history?session=s").json();
+        assert_eq!((json!(column(&page, "events", "seq")), &page["damaged"]), (json!([0, 1, 3, 4]), &json!(true)));
+        assert_eq!(relay.get("/history?session=s&limit=2").json().get("damaged"), None);
+        assert_eq!(relay.get("/history?until=2100-01-01T00:00:00Z").json()["damaged"], true);
+        // The page of two events counts too, because it reads one more to learn whether it is the last page.
+        assert_eq!(relay.metric("history_read_errors", ""), 9);
+        wait_until("the damage is logged", || relay.stderr().contains("history.db has damaged events"));
+    }
+}
+
+#[test]
+fn an_emptied_database_gets_a_warning_or_is_refused() {
+    let directory = scratch("history");
+    let (file, log) = (directory.join("history.db"), directory.join("history.db-wal"));
+    let mut relay = start(&directory, 2, &[]);
+    relay.publish(&six_sessions(0..2));
+    let cursor = cursor_now(&relay);
+    assert!(relay.term().success() && !relay.stderr().contains("is empty"));
+    fs::write(&file, "").unwrap();
+    let mut relay = start(&directory, 2, &[]);
+    wait_until("the warning is logged", || relay.stderr().contains("history.db is empty"));
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&["unknown-cursor"], &[]));
+    relay.publish(&six_sessions(0..2));
+    relay.kill();
+    // SQLite would delete the log, which holds the newest events.
+    let logged = fs::read(&log).unwrap();
+    fs::write(&file, "").unwrap();
+    let output = command(&["--history", "--port", "0"], &directory).output().unwrap();
+    assert!(String::from_utf8(output.stderr).unwrap().contains("is damaged") && output.status.code() == Some(1));
+    assert!(fs::read(&log).unwrap() == logged);
+}
