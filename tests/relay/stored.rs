@@ -341,3 +341,22 @@ fn a_snapshot_is_imported_once_and_its_cursors_continue() {
         assert!(std::iter::from_fn(|| stream.message()).all(|message| !matches!(message, Received::Event(_))));
     }
 }
+
+#[test]
+fn a_cursor_gets_a_gap_if_a_snapshot_shows_that_events_were_evicted_while_history_was_off() {
+    let (directory, path) = (scratch("history"), scratch_directory("snapshot").join("relay.snapshot"));
+    let snapshot = ("AEP_SNAPSHOT", path.to_str().unwrap());
+    let events = numbered("s", 0..6);
+    let mut relay = start(&directory, 2, &[snapshot]);
+    relay.publish(&events[..1]);
+    let cursor = cursor_now(&relay);
+    assert!(relay.term().success());
+    let mut relay = start(&directory, 2, &[snapshot, ("AEP_HISTORY", "off"), ("AEP_BUFFER", "2")]);
+    relay.publish(&events[1..]);
+    assert!(relay.term().success());
+    let mut relay = start(&directory, 2, &[snapshot]);
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&["evicted"], &events[4..]));
+    let cursor = cursor_now(&relay);
+    assert!(relay.term().success());
+    assert_eq!(CursorStream::resume(&start(&directory, 2, &[snapshot]), "{}", &cursor).replay(), replayed(&[], &[]));
+}

@@ -31,6 +31,14 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
         }
     }
     events.sort_by_key(|(arrival, ..)| *arrival);
+    if !is_unused && !events.is_empty() && lost > 0 {
+        // The relay has run without its history, and has evicted events. Earlier cursors must get a gap notice.
+        database.write(|database| {
+            database.skip_to(database.bounds().last + 1);
+            database.record_loss(database.bounds().last);
+            Ok(())
+        })?;
+    }
     let (mut parser, mut count) = (Parser::lenient(first.shared.fingerprinter.clone()), 0);
     for step in events.chunks(STEP_EVENTS) {
         database.keep_up(now_ms)?;
