@@ -318,6 +318,20 @@ fn a_backup_has_the_history_and_every_cursor_gets_a_gap_after_a_restore() {
     assert_eq!(CursorStream::resume(&restored, "{}", &cursor_now(&restored)).replay(), replayed(&[], &[]));
 }
 
+/// A start on a full disk needs `history.db-shm`, because it has no room to create that file.
+#[test]
+fn a_backup_neither_removes_nor_adds_files_in_its_source() {
+    let (directory, copy) = (scratch("history"), scratch("backup"));
+    assert!(start(&directory, 2, &[]).term().success());
+    assert!(directory.join("history.db-shm").exists());
+    for (source, target) in [(&directory, &copy), (&copy, &scratch("backup"))] {
+        let names = || sorted(files(source).iter().map(|file| file.display().to_string()).collect());
+        let before = names();
+        program::expect_success(&mut command(&["backup", target.to_str().unwrap()], source));
+        assert_eq!(names(), before);
+    }
+}
+
 #[test]
 fn a_snapshot_is_imported_once_and_its_cursors_continue() {
     let (directory, snapshots) = (scratch("history"), scratch_directory("snapshot"));
