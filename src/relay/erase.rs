@@ -17,6 +17,11 @@ use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
+/// The erasures of one core that may wait for the history thread. Publishers wait behind them, and they outlive their
+/// connections. Further requests get 503.
+const ERASURES_MAX: usize = 8;
+
+const TOO_MANY: &str = "too many erasures are waiting for the disk; retry";
 const NO_TOKEN: &str = "this relay has no token, so it erases nothing; set AEP_TOKEN on the relay and send that token";
 const NO_GRANT: &str = "the token does not have permission to erase this session";
 const NO_SESSION: &str =
@@ -65,6 +70,9 @@ impl Relay {
         let session = session.ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
         if principal.is_some_and(|principal| !ActivityGrants::of(principal).erase.reveals(&session, None)) {
             return Err(forbidden(NO_GRANT));
+        }
+        if self.erasures >= ERASURES_MAX && self.owner.has_archive() {
+            return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::come_back_later()));
         }
         Ok(session.into())
     }

@@ -167,7 +167,10 @@ pub(super) fn unreadable() -> Response {
 /// A request whose queries have been sent to the owners.
 #[derive(Debug)]
 struct RunningRequest {
-    conn: ConnId,
+    /// `None` if the client has gone while its queries wait for the disk.
+    conn: Option<ConnId>,
+    /// The number of queries that have not come back yet.
+    in_flight: usize,
     request: HistoryRequest,
     timeline: Arc<CursorTimeline>,
     /// Each owner's query, once it is finished.
@@ -199,13 +202,16 @@ impl HistoryRequests {
     pub(super) fn forget(&mut self, conn: ConnId) {
         if !self.is_idle() {
             self.waiting.retain(|(other, _)| *other != conn);
-            self.running.retain(|_, running| running.conn != conn);
+            // Queries keep their place until they are back, or clients that hang up could queue any number of them.
+            self.running.retain(|_, running| {
+                running.conn.take_if(|other| *other == conn).is_none() || running.request.is_stored
+            });
         }
     }
 
     /// Drops the request that a failed query belongs to, and returns its connection.
     pub(super) fn abandon(&mut self, number: u32) -> Option<ConnId> {
-        self.running.remove(&number).map(|running| running.conn)
+        self.running.remove(&number)?.conn
     }
 
     /// Sends the queries of as many waiting requests as may run.
@@ -232,7 +238,8 @@ impl HistoryRequests {
             }
             let parts = owners.every_core().map(|_| None).collect();
             let timeline = Arc::clone(timeline);
-            self.running.insert(self.next_number, RunningRequest { conn, request, timeline, parts });
+            let running = RunningRequest { conn: Some(conn), in_flight: owners.cores(), request, timeline, parts };
+            self.running.insert(self.next_number, running);
         }
     }
 
@@ -247,13 +254,16 @@ impl HistoryRequests {
     ) {
         let Some(running) = self.running.get_mut(&number) else { return };
         match cursor.phase {
+            _ if running.conn.is_none() => {}
             ReplayPhase::History(query) if query.found.is_finished => running.parts[usize::from(owner.0)] = Some(query),
             _ => return send(sent, owner, number, &running.request, cursor),
         }
-        if running.parts.iter().all(Option::is_some)
+        running.in_flight -= 1;
+        if running.in_flight == 0
             && let Some(running) = self.running.remove(&number)
+            && let Some(conn) = running.conn
         {
-            out.respond(running.conn, response(running));
+            out.respond(conn, response(running));
         }
     }
 }

@@ -201,6 +201,20 @@ fn history_pages_reach_everything_on_disk_and_start_at_a_time() {
 }
 
 #[test]
+fn a_search_for_a_time_reads_a_long_session_in_steps() {
+    let relay = start(&scratch("history"), 1, &TINY_MEMORY);
+    let at = |seq| if seq == 0 { "2026-03-01T12:00:00Z" } else { "2026-03-01T13:00:00Z" };
+    let events: Vec<String> = (0..6500).map(|seq| event("s", seq).text("time", at(seq)).build()).collect();
+    events.chunks(500).for_each(|events| relay.publish(events));
+    for (target, list, member, value) in [("session=s&", "events", "seq", 0), ("", "sessions", "events", 1)] {
+        let before = relay.metric("history_pages", "");
+        let page = relay.get(&format!("/history?{target}until=2026-03-01T12:30:00Z")).json();
+        assert_eq!(column(&page, list, member), [value]);
+        assert!(relay.metric("history_pages", "") - before >= 3, "publishers must get a turn between the steps");
+    }
+}
+
+#[test]
 fn a_list_continues_past_thousands_of_sessions_that_do_not_match() {
     let directory = scratch("history");
     let mut relay = start(&directory, 2, &[]);

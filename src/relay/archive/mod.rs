@@ -274,8 +274,8 @@ impl ArchiveWorker {
     }
 
     #[cfg(test)]
-    pub(crate) fn has_requests(&self) -> bool {
-        !self.requests.is_empty() || !self.reads.is_empty()
+    pub(crate) fn waiting_requests(&self) -> usize {
+        self.requests.len() + self.reads.len()
     }
 
     #[cfg(test)]

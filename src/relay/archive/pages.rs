@@ -116,7 +116,7 @@ impl<'r> StoredPageReader<'r> {
         if let Some((removed, _)) = session.removed {
             earliest = marks.earliest_to_come();
             let order = PlaceOrder::After(Some((removed, 0)).filter(|_| !session.is_disordered));
-            scan_places(self.pages.database, session, (order, i64::MAX), &mut |place| {
+            scan_places(self.pages.database, session, order, &mut |place| {
                 earliest = position_of(place.placement).filter(|_| place.is_sequenced).or(earliest);
                 Ok(!place.is_sequenced)
             })?;
@@ -140,16 +140,15 @@ impl<'r> StoredPageReader<'r> {
     ) -> HistoryResult<Option<Key>> {
         let start = last.map(place_key).or(from.map(|from| (placement_of(from), 0)));
         let mut last = None;
-        let is_finished =
-            scan_places(self.pages.database, session, (PlaceOrder::After(start), i64::MAX), &mut |place| {
-                let event = stored(place, &[]);
-                last = Some(event.key());
-                self.writer.charge_skipped(0);
-                if place.arrival <= until && (event.position.is_none() || event.position > from) {
-                    self.write(session, place)?;
-                }
-                Ok(!self.writer.is_full())
-            })?;
+        let is_finished = scan_places(self.pages.database, session, PlaceOrder::After(start), &mut |place| {
+            let event = stored(place, &[]);
+            last = Some(event.key());
+            self.writer.charge_skipped(0);
+            if place.arrival <= until && (event.position.is_none() || event.position > from) {
+                self.write(session, place)?;
+            }
+            Ok(!self.writer.is_full())
+        })?;
         Ok(last.filter(|_| !is_finished))
     }
 

@@ -46,12 +46,12 @@ pub(super) fn place_key(key: Key) -> (Placement, u64) {
 pub(super) fn scan_places(
     database: &HistoryDatabase,
     session: &StoredSession,
-    (mut order, until_ms): (PlaceOrder, i64),
+    mut order: PlaceOrder,
     visit: &mut dyn FnMut(EventPlace) -> HistoryResult<bool>,
 ) -> HistoryResult<bool> {
     let mut count = PLACES_MIN;
     loop {
-        let places = database.places(session, order, until_ms, count)?;
+        let places = database.places(session, order, count)?;
         for place in &places {
             if !visit(*place)? {
                 return Ok(false);
@@ -71,7 +71,7 @@ pub(super) struct StoredSessions<'a> {
     database: &'a HistoryDatabase,
     owners: &'a Owners,
     owner: CoreId,
-    /// Scans skip the events with a later `time`.
+    /// Lists omit the sessions that began later.
     until_ms: i64,
     /// The last session that was looked up.
     current: RefCell<Option<StoredSession>>,
@@ -118,7 +118,7 @@ impl SessionSource for StoredSessions<'_> {
         let session = self.find(name).filter(|session| session.last_arrival <= arrival || !session.is_disordered)?;
         let mut later = 0;
         if session.last_arrival > arrival {
-            self.checked(scan_places(self.database, &session, (PlaceOrder::Before(None), i64::MAX), &mut |place| {
+            self.checked(scan_places(self.database, &session, PlaceOrder::Before(None), &mut |place| {
                 later += u64::from(place.arrival > arrival);
                 Ok(place.arrival > arrival)
             }))?;
@@ -126,15 +126,24 @@ impl SessionSource for StoredSessions<'_> {
         Some(session.events.saturating_sub(later))
     }
 
-    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(SourceEvent<'_>) -> bool) -> bool {
+    fn scan(
+        &self,
+        name: &str,
+        order: ScanOrder,
+        until_ms: Option<i64>,
+        visit: &mut dyn FnMut(SourceEvent<'_>) -> bool,
+    ) -> bool {
         let Some(session) = self.find(name) else { return true };
         let order = match order {
             ScanOrder::After(key) => PlaceOrder::After(key.map(place_key)),
             ScanOrder::Before(key) => PlaceOrder::Before(key.map(place_key)),
             ScanOrder::ArrivedAfter(_) | ScanOrder::ArrivedBetween(..) => unreachable!("/history reads by position"),
         };
-        let scanned = scan_places(self.database, &session, (order, self.until_ms), &mut |place| {
+        let scanned = scan_places(self.database, &session, order, &mut |place| {
             let key = stored(place, &[]).key();
+            if until_ms.is_some_and(|until| place.time_ms > until) {
+                return Ok(visit(SourceEvent::Skipped(key)));
+            }
             self.database.event(&session, place, |text| {
                 visit(match text {
                     StoredText::Intact(raw) => SourceEvent::Read(stored(place, raw)),

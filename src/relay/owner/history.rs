@@ -65,8 +65,15 @@ pub(crate) trait SessionSource {
     /// Returns how many of a session's events arrived up to `arrival`, if that is known without reading them.
     fn count_until(&self, name: &str, arrival: u64) -> Option<u64>;
 
-    /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan.
-    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(SourceEvent<'_>) -> bool) -> bool;
+    /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan. The source
+    /// need not read the text of an event whose `time` is after `until_ms`.
+    fn scan(
+        &self,
+        name: &str,
+        order: ScanOrder,
+        until_ms: Option<i64>,
+        visit: &mut dyn FnMut(SourceEvent<'_>) -> bool,
+    ) -> bool;
 }
 
 struct BufferedSessions<'a>(&'a Directory, SessionRanking);
@@ -92,7 +99,13 @@ impl SessionSource for BufferedSessions<'_> {
         (buffer.last_arrival() <= arrival).then(|| buffer.len() as u64)
     }
 
-    fn scan(&self, name: &str, order: ScanOrder, visit: &mut dyn FnMut(SourceEvent<'_>) -> bool) -> bool {
+    fn scan(
+        &self,
+        name: &str,
+        order: ScanOrder,
+        _: Option<i64>,
+        visit: &mut dyn FnMut(SourceEvent<'_>) -> bool,
+    ) -> bool {
         self.0
             .session(name)
             .is_none_or(|session| self.0.scan(session, order, &mut |stored| visit(SourceEvent::Read(stored))))
@@ -268,7 +281,7 @@ impl HistoryReading<'_> {
             summary.count = count;
             let ends = [(ScanOrder::After(None), &mut summary.first), (ScanOrder::Before(None), &mut summary.latest)];
             for (order, raw) in ends {
-                source.scan(name, order, &mut |event| {
+                source.scan(name, order, None, &mut |event| {
                     if let Some(stored) = self.available(event) {
                         raw.extend_from_slice(stored.raw);
                     }
@@ -277,7 +290,7 @@ impl HistoryReading<'_> {
             }
             return true;
         }
-        source.scan(name, ScanOrder::After(summary.after), &mut |event| {
+        source.scan(name, ScanOrder::After(summary.after), self.until_ms, &mut |event| {
             if let Some(raw) = self.matching(event) {
                 if summary.count == 0 {
                     summary.first = raw.to_vec();
@@ -295,7 +308,7 @@ impl HistoryReading<'_> {
         let (source, name) = (self.source, Arc::clone(&listing.session));
         let Some(marks) = source.marks(&name) else { return true };
         if self.limit > 0 && self.filter.admits_session(&name) {
-            let is_at_start = source.scan(&name, ScanOrder::Before(listing.before), &mut |event| {
+            let is_at_start = source.scan(&name, ScanOrder::Before(listing.before), self.until_ms, &mut |event| {
                 self.found.has_more = self.found.items.len() >= self.limit;
                 if self.found.has_more || self.scanned >= self.scan_bytes {
                     return false;
@@ -333,7 +346,7 @@ impl HistoryReading<'_> {
         let mut is_allowed = may_know(self.filter, &listing.session, marks.agent())
             || publish.is_some_and(|grants| reveals(grants, &listing.session, marks.agent()));
         if !is_allowed {
-            self.source.scan(&listing.session, ScanOrder::Before(None), &mut |event| {
+            self.source.scan(&listing.session, ScanOrder::Before(None), None, &mut |event| {
                 let SourceEvent::Read(stored) = event else { return true };
                 let mut grants = self.filter.grants().into_iter().chain(publish);
                 is_allowed = stored.position.is_some()

@@ -75,7 +75,7 @@ impl BackgroundThread<RelayMail> for SimulatedDisk {
     }
 
     fn has_work(&self) -> bool {
-        self.worker.has_requests()
+        self.worker.waiting_requests() > 0
     }
 }
 
@@ -103,4 +103,28 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
     machine.rest(&mut random);
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers[0].status == 202));
     assert_eq!(received(&mut machine).unwrap().matches("data:").count(), posts.len());
+}
+
+#[test]
+fn clients_that_hang_up_cannot_queue_unlimited_work_for_a_stalled_disk() {
+    for line in ["DELETE /history?session=s", "GET /history"] {
+        let mut random = Random(1);
+        let mut machine = relays(1, &Limits::default(), &mut random);
+        let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+        disk.borrow_mut().stall(u64::MAX);
+        let mut refused = 0;
+        for _ in 0..20 {
+            let client = machine.connect(0, SimRequest::new(line, ""));
+            (0..20).for_each(|_| machine.turn(0, &mut random));
+            refused += machine.socket(client).unwrap().answers.iter().filter(|answer| answer.status == 503).count();
+            machine.disconnect(client);
+        }
+        assert_eq!(disk.borrow().worker.waiting_requests(), 8, "{line}");
+        assert_eq!(refused, if line.starts_with("DELETE") { 12 } else { 0 });
+        disk.borrow_mut().stall(0);
+        machine.rest(&mut random);
+        let client = machine.connect(0, SimRequest::new(line, ""));
+        machine.rest(&mut random);
+        assert_eq!(machine.socket(client).unwrap().answers[0].status, 200, "{line}");
+    }
 }

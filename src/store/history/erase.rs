@@ -71,7 +71,7 @@ impl HistoryDatabase {
             self.free_log();
             done = self.write(|database| {
                 database.record_loss(session.last_arrival);
-                let places = database.places(session, PlaceOrder::After(done), i64::MAX, STEP_EVENTS)?;
+                let places = database.places(session, PlaceOrder::After(done), STEP_EVENTS)?;
                 let mut bytes = 0;
                 for place in &places {
                     let Some((first, _)) = database.segments.range(..=place.arrival).next_back() else { continue };

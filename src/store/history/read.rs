@@ -101,19 +101,18 @@ impl HistoryDatabase {
         Ok((found, reached))
     }
 
-    /// Returns the next `count` places of a session whose `time` is at most `until_ms`.
+    /// Returns the next `count` places of a session.
     pub(crate) fn places(
         &self,
         session: &StoredSession,
         order: PlaceOrder,
-        until_ms: i64,
         count: u32,
     ) -> HistoryResult<Vec<EventPlace>> {
         static SELECT: LazyLock<[String; 2]> = LazyLock::new(|| {
             [(">", "ASC"), ("<", "DESC")].map(|(beyond, order)| {
                 format!(
                     "SELECT {} FROM place WHERE session = ?1 AND (epoch, seq, arrival) {beyond} (?2, ?3, ?4) \
-                     AND arrival > ?5 AND time_ms <= ?6 ORDER BY epoch {order}, seq {order}, arrival {order} LIMIT ?7",
+                     AND arrival > ?5 ORDER BY epoch {order}, seq {order}, arrival {order} LIMIT ?6",
                     EventPlace::COLUMNS
                 )
             })
@@ -125,10 +124,10 @@ impl HistoryDatabase {
         let ((epoch, seq), arrival) = from;
         let (id, removed) = (session.id.cast_signed(), self.bounds.removed.cast_signed());
         let mut statement = self.connection.prepare_cached(&SELECT[usize::from(is_descending)])?;
-        let values = [id, epoch, seq, clamped(arrival), removed, until_ms, count.into()];
+        let values = [id, epoch, seq, clamped(arrival), removed, count.into()];
         let mut places = statement.query_map(values, EventPlace::of_row)?.collect::<rusqlite::Result<Vec<_>>>()?;
         let is_beyond = |place: &EventPlace| if is_descending { place.key() < from } else { place.key() > from };
-        places.extend(self.waiting(session).iter().filter(|place| is_beyond(place) && place.time_ms <= until_ms));
+        places.extend(self.waiting(session).iter().filter(|place| is_beyond(place)));
         places.sort_by_key(EventPlace::key);
         if is_descending {
             places.reverse();

@@ -92,7 +92,7 @@ pub(crate) struct EventPlace {
     /// Whether `placement` is the event's own position.
     pub(crate) is_sequenced: bool,
     pub(super) identity: i64,
-    pub(super) time_ms: i64,
+    pub(crate) time_ms: i64,
 }
 
 impl EventPlace {

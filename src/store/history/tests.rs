@@ -45,7 +45,7 @@ fn seqs(
 ) -> Vec<i64> {
     let (mut seqs, mut last) = (Vec::new(), None);
     loop {
-        let places = database.places(session, order(last), i64::MAX, 2).unwrap();
+        let places = database.places(session, order(last), 2).unwrap();
         let Some(place) = places.last() else { return seqs };
         last = Some(place.key());
         for place in places {
@@ -279,7 +279,7 @@ fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
         assert!(database.take_damage() && !database.take_damage());
         assert_eq!(scanned(&database, (damaged, 3)).unwrap(), expected[damaged as usize..], "{statement}");
         let session = database.session("s").unwrap().unwrap();
-        for place in database.places(&session, PlaceOrder::After(None), i64::MAX, 9).unwrap() {
+        for place in database.places(&session, PlaceOrder::After(None), 9).unwrap() {
             let is_damaged = database.event(&session, place, |text| text == StoredText::Damaged).unwrap();
             assert_eq!(is_damaged, place.arrival == damaged, "{statement}");
         }
