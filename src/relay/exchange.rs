@@ -15,7 +15,6 @@ use crate::ops::metrics::EvictionCause;
 use crate::protocol::binding::event_stream;
 use crate::protocol::shares::ACTIVITY;
 
-use crate::relay::Relay;
 use crate::relay::frames::message;
 use crate::relay::ingest::accepted_response;
 use crate::relay::ingest::session_cap::{CapStep, DeferredReply, OwedEvictions};
@@ -25,6 +24,7 @@ use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::reader::consumers::SubscriptionSpec;
 use crate::relay::reader::fanout::FanoutProgress;
 use crate::relay::reader::registration::RequiredOwners;
+use crate::relay::{Relay, history, owner};
 
 /// Maximum evictions and responses per event loop iteration for the session limit.
 const EVICTION_STEPS_PER_TURN: usize = 512;
@@ -160,11 +160,34 @@ impl Relay {
     fn on_notice(&mut self, out: &mut dyn Outbox, from: CoreId, notice: RelayNotice) {
         match notice {
             RelayNotice::Cluster(mail) => self.on_cluster_mail(out, mail),
-            RelayNotice::Archive(mail) => self.on_archive_mail(out, mail),
+            RelayNotice::Archive(mail) => self.on_archive_mail(mail),
+            RelayNotice::ColdPage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
+            RelayNotice::ColdFailed(requester) => self.on_cold_failure(out, requester),
             RelayNotice::Unstored(receipt) => self.on_unstored(out, from, receipt),
             RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
             RelayNotice::ClaimsLapsed(offer) => self.restore_claims(offer.to.1, offer.sessions),
             RelayNotice::Arrival(arrival) => self.reader.on_arrival(out.now(), from, arrival),
+        }
+    }
+
+    /// Tells a client to retry, because its page could not be read from NATS or from the disk.
+    #[cold]
+    fn on_cold_failure(&mut self, out: &mut dyn Outbox, requester: PageRequester) {
+        match requester {
+            PageRequester::History(number) => {
+                if let Some(conn) = self.histories.abandon(number) {
+                    out.respond(
+                        conn,
+                        if self.cluster.is_some() { cluster::unavailable() } else { history::unreadable() },
+                    );
+                }
+            }
+            PageRequester::Subscription(sub) => {
+                if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
+                    self.reader.dismiss(out, conn);
+                }
+                self.reader.abandon_page(out, &mut self.sent, sub);
+            }
         }
     }
 

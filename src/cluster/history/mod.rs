@@ -20,6 +20,7 @@ use crate::relay::buffer::SessionBuffer;
 use crate::relay::event::Parser;
 use crate::relay::mail::cluster::{ClusterMail, ColdRequest};
 use crate::relay::mail::history::HistoryTarget;
+use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::{Asked, HistorySource, Page, PageRequest, ReplayPhase};
 use crate::relay::owner::cold;
 use crate::relay::owner::history::{self, SessionRanking};
@@ -180,7 +181,7 @@ impl HistoryCache {
         loaded.used = Instant::now();
         if matches!(job.request.page.cursor.phase, ReplayPhase::History(_)) {
             let page = read_history(&loaded.history, &mut self.parser, &self.context.shared, *job.request.page);
-            return self.context.post(job.owner, ClusterMail::ColdPage(job.request.reader, page));
+            return self.context.post(job.owner, RelayNotice::ColdPage(job.request.reader, page));
         }
         let Some(source) = choose_source(&job, &loaded.history) else { return self.fail(&job) };
         job.request.page.cursor.source = source;
@@ -208,11 +209,11 @@ impl HistoryCache {
             asked.push_front(Asked { session: job.request.session, position: position.max(*uncertain_after) });
             cursor.source = HistorySource::Memory;
         }
-        self.context.post(job.owner, ClusterMail::ColdPage(job.request.reader, page));
+        self.context.post(job.owner, RelayNotice::ColdPage(job.request.reader, page));
     }
 
     fn fail(&self, job: &HistoryJob) {
-        self.context.post(job.request.reader, ClusterMail::ColdFailed(job.request.page.requester));
+        self.context.post(job.request.reader, RelayNotice::ColdFailed(job.request.page.requester));
     }
 }
 

@@ -261,7 +261,7 @@ impl ArchiveWorker {
             }
         }
         match page {
-            Ok(Some(page)) => return post(owner, RelayNotice::Archive(ArchiveMail::Page(reader, page)).into()),
+            Ok(Some(page)) => return post(owner, RelayNotice::ColdPage(reader, page).into()),
             Ok(None) => {}
             Err(error) => {
                 self.metrics.history_read_errors.increment();
@@ -270,7 +270,7 @@ impl ArchiveWorker {
                 }
             }
         }
-        post(reader, RelayNotice::Archive(ArchiveMail::Unreadable(requester)).into());
+        post(reader, RelayNotice::ColdFailed(requester).into());
     }
 
     #[cfg(test)]

@@ -27,9 +27,7 @@ use crate::relay::mail::cluster::{
 };
 use crate::relay::mail::list::List;
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::page::PageRequester;
 use crate::relay::mail::{OwnedBatch, OwnerInput, RelayMail};
-use crate::relay::owner;
 use crate::relay::party::parties::Parties;
 use crate::relay::reader::consumers::SubscriptionSpec;
 use crate::relay::reader::subscription;
@@ -264,18 +262,7 @@ impl Relay {
                 }
                 self.resume_after_reply(out, conn);
             }
-            ClusterMail::ColdPage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
             ClusterMail::ColdMiss(request) => self.owner.push(request.reader, OwnerInput::ReadPage(request.page)),
-            ClusterMail::ColdFailed(PageRequester::History(number)) => {
-                if let Some(conn) = self.histories.abandon(number) {
-                    out.respond(conn, unavailable());
-                }
-            }
-            ClusterMail::ColdFailed(PageRequester::Subscription(sub)) => {
-                if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
-                    self.reader.dismiss(out, conn);
-                }
-            }
             // This message also wakes the core, whose next iteration refuses all waiting requests during an outage.
             ClusterMail::Unavailable => {
                 let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);

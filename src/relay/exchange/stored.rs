@@ -4,13 +4,11 @@ use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::relay::Relay;
 use crate::relay::ingest::unstored_response;
 use crate::relay::mail::archive::ArchiveMail;
-use crate::relay::mail::page::PageRequester;
 use crate::relay::mail::{OwnerInput, Receipt};
-use crate::relay::{history, owner};
 
 impl Relay {
     #[inline(never)]
-    pub(super) fn on_archive_mail(&mut self, out: &mut dyn Outbox, mail: ArchiveMail) {
+    pub(super) fn on_archive_mail(&mut self, mail: ArchiveMail) {
         match mail {
             ArchiveMail::Written(batches) => {
                 batches.into_iter().for_each(|batch| self.owner.on_archived(OwnerInput::Events(batch)));
@@ -19,18 +17,6 @@ impl Relay {
                 batches.into_iter().for_each(|batch| self.owner.on_archived(OwnerInput::Unstored(batch)));
             }
             ArchiveMail::Erased(erasure) => self.owner.on_archived(OwnerInput::Erase(erasure)),
-            ArchiveMail::Page(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
-            ArchiveMail::Unreadable(PageRequester::History(number)) => {
-                if let Some(conn) = self.histories.abandon(number) {
-                    out.respond(conn, history::unreadable());
-                }
-            }
-            ArchiveMail::Unreadable(PageRequester::Subscription(sub)) => {
-                if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
-                    self.reader.dismiss(out, conn);
-                }
-                self.reader.abandon_page(out, &mut self.sent, sub);
-            }
         }
     }
 

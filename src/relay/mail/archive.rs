@@ -7,7 +7,7 @@ use crossbeam_channel::Sender;
 
 use super::OwnedBatch;
 use super::erase::Erasure;
-use super::page::{Page, PageRequest, PageRequester};
+use super::page::PageRequest;
 use crate::engine::service::CoreId;
 
 /// An owner's connection to the history thread, which ends when all of them are dropped.
@@ -66,7 +66,7 @@ pub(crate) enum ArchiveRequest {
     Read(CoreId, Box<PageRequest>),
 }
 
-/// A message from the history thread.
+/// The answer of the history thread to a write or an erasure.
 #[derive(Debug)]
 #[allow(clippy::vec_box, reason = "the batches arrive and leave in boxes")]
 pub enum ArchiveMail {
@@ -76,8 +76,4 @@ pub enum ArchiveMail {
     NotWritten(Vec<Box<OwnedBatch>>),
     /// To the owner: its oldest unanswered request, an erasure, with the result on disk.
     Erased(Box<Erasure>),
-    /// To the owner: a page for a client on the given core.
-    Page(CoreId, Page),
-    /// To the client's core: the page cannot be read, so the client must retry.
-    Unreadable(PageRequester),
 }

@@ -12,7 +12,7 @@ use crate::relay::buffer::Marks;
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Batch, Position};
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::page::{Page, PageRequest, PageRequester};
+use crate::relay::mail::page::PageRequest;
 use crate::relay::mail::{Command, OwnedBatch, Receipt};
 
 /// State that the cores share with the cluster thread.
@@ -183,12 +183,8 @@ pub enum ClusterMail {
     Handover(CommandId, ConnId, Batch),
     /// A command or roster request is finished. Send the client this frame, if any.
     Answer(ConnId, Option<Vec<u8>>),
-    /// To the owner: a page from the stream, for a consumer on the given core.
-    ColdPage(CoreId, Page),
     /// To the owner: the stream has nothing older, so serve this request from memory.
     ColdMiss(ColdRequest),
-    /// To the consumer's core: the history could not be read, so the consumer must reconnect.
-    ColdFailed(PageRequester),
     /// The cluster has become unavailable, or cannot store one of this core's POSTs.
     Unavailable,
     /// End every stream and WebSocket, then drop the charge.

@@ -3,7 +3,9 @@
 use super::archive::ArchiveMail;
 use super::cluster::ClusterMail;
 use super::erase::Erasure;
+use super::page::{Page, PageRequester};
 use super::{Receipt, RelayMail};
+use crate::engine::service::CoreId;
 use crate::relay::lapsed_claims::ClaimOffer;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
@@ -17,6 +19,10 @@ pub enum RelayNotice {
     Arrival(u64),
     /// A message from the history thread.
     Archive(ArchiveMail),
+    /// To the owner: a page from NATS or from the disk, for a client on the given core.
+    ColdPage(CoreId, Page),
+    /// To the client's core: NATS or the disk could not be read, so the client must retry.
+    ColdFailed(PageRequester),
     /// Owner → core: the next acknowledgement is for a batch whose events could not be stored, and were dropped.
     Unstored(Receipt),
     /// Owner → core: the result of `OwnerInput::Erase`.
@@ -28,7 +34,12 @@ impl RelayNotice {
     pub(super) const fn is_for_reader(&self) -> bool {
         match self {
             Self::Arrival(_) | Self::Unstored(_) => true,
-            Self::Cluster(_) | Self::ClaimsLapsed(_) | Self::Archive(_) | Self::Erased(_) => false,
+            Self::Cluster(_)
+            | Self::ClaimsLapsed(_)
+            | Self::Archive(_)
+            | Self::ColdPage(..)
+            | Self::ColdFailed(_)
+            | Self::Erased(_) => false,
         }
     }
 }
