@@ -194,10 +194,12 @@ fn integrity_error(connection: &Connection) -> Result<String> {
 /// Sets the pragmas. The write-ahead log exceeds a few megabytes only while another process reads, which prevents
 /// complete checkpoints. `journal_size_limit` truncates it afterwards.
 fn set_pragmas(connection: &Connection) -> Result<()> {
+    // Only macOS needs `fullfsync`: its plain fsync leaves data in the drive's cache.
     connection.execute_batch(
         "PRAGMA auto_vacuum = INCREMENTAL;
          PRAGMA journal_mode = WAL;
          PRAGMA synchronous = FULL;
+         PRAGMA fullfsync = ON;
          PRAGMA journal_size_limit = 67108864;
          PRAGMA cache_size = -8192;",
     )

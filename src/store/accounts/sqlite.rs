@@ -20,7 +20,8 @@ impl SqliteEngine {
         let open = || {
             let connection = Connection::open(path)?;
             connection.busy_timeout(BUSY_TIMEOUT)?;
-            connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;")?;
+            // Only macOS needs `fullfsync`: its plain fsync leaves data in the drive's cache.
+            connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;")?;
             connection.set_prepared_statement_cache_capacity(64);
             Ok(Self(connection))
         };

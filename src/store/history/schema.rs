@@ -111,9 +111,11 @@ pub(super) fn prepare(connection: &Connection, version: i64, log_bytes: u64) -> 
         connection.execute_batch(&format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL"))?;
     }
     // `secure_delete` overwrites freed pages, and `temp_store` keeps stored text out of temporary files.
+    // Only macOS needs `fullfsync`: its plain fsync leaves data in the drive's cache.
     connection.execute_batch(&format!(
         "PRAGMA journal_mode = WAL;
          PRAGMA synchronous = NORMAL;
+         PRAGMA fullfsync = ON;
          PRAGMA secure_delete = ON;
          PRAGMA temp_store = MEMORY;
          PRAGMA cache_size = -8192;
