@@ -219,6 +219,8 @@ impl<'a> Event<'a> {
     }
 
     /// Returns the hash that identifies duplicates within this process; see [`Fingerprinter`].
+    ///
+    /// In a batch that the history thread has stored, it is unique and no longer identifies the event.
     #[must_use]
     pub fn fingerprint(&self) -> u128 {
         self.meta.fingerprint

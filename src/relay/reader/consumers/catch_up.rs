@@ -122,7 +122,8 @@ impl Consumers {
             && let Some(consumer) = self.subscriptions.consumer_mut(conn)
         {
             let before = consumer.command_bytes();
-            consumer.add_command(command.fingerprint());
+            // A replay parses the command again, so a fingerprint changed by the history thread would not match.
+            consumer.add_command(self.shared.fingerprinter.fingerprint(command.source(), command.id()));
             self.shared.remember(&self.metrics, before, consumer.command_bytes());
         }
     }
