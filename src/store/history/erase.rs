@@ -66,7 +66,7 @@ impl HistoryDatabase {
     }
 
     fn overwrite_events(&mut self, session: &StoredSession) -> HistoryResult<()> {
-        let mut done = None;
+        let (mut done, mut overwritten) = (None, 0);
         loop {
             self.free_log();
             done = self.write(|database| {
@@ -75,9 +75,12 @@ impl HistoryDatabase {
                 let mut bytes = 0;
                 for place in &places {
                     let Some((first, _)) = database.segments.range(..=place.arrival).next_back() else { continue };
-                    let update = format!("UPDATE event_{first} SET {ZEROED} WHERE arrival = ?1");
-                    let values = params![place.arrival.cast_signed(), ERASED_SUM];
-                    database.connection.prepare_cached(&update)?.execute(values)?;
+                    // A damaged index must not erase another event, and one damaged column must not save this one.
+                    let condition = "arrival = ?1 AND (session = ?3 OR identity = ?4)";
+                    let update = format!("UPDATE event_{first} SET {ZEROED} WHERE {condition}");
+                    let values =
+                        params![place.arrival.cast_signed(), ERASED_SUM, session.id.cast_signed(), place.identity];
+                    overwritten += database.connection.prepare_cached(&update)?.execute(values)? as u64;
                     let select = format!("SELECT coalesce(sum(length(json)), 0) FROM event_{first} WHERE arrival = ?1");
                     let mut select = database.connection.prepare_cached(&select)?;
                     bytes += select.query_row([place.arrival.cast_signed()], |row| row.get::<_, i64>(0))?;
@@ -88,8 +91,19 @@ impl HistoryDatabase {
                 Ok(places.last().map(|place| place.key()))
             })?;
             if done.is_none() {
-                return Ok(());
+                return if overwritten == session.events { Ok(()) } else { self.overwrite_unlisted(session) };
             }
         }
+    }
+
+    /// Searches every segment for the events of a session whose index is damaged.
+    fn overwrite_unlisted(&mut self, session: &StoredSession) -> HistoryResult<()> {
+        for first in self.segments.keys().copied().collect::<Vec<_>>() {
+            self.free_log();
+            let update = format!("UPDATE event_{first} SET {ZEROED} WHERE session = ?1");
+            let values = params![session.id.cast_signed(), ERASED_SUM];
+            self.write(|database| Ok(database.connection.execute(&update, values)?))?;
+        }
+        Ok(())
     }
 }

@@ -146,3 +146,21 @@ fn the_erase_command_reports_whether_the_session_existed() {
         assert!(!is_in_files(&directory, SECRET));
     }
 }
+
+#[test]
+fn erasing_reaches_events_whose_index_entry_or_session_is_damaged() {
+    let (directory, other) = (scratch("history"), [event("other", 0).build()]);
+    let mut relay = start(&directory, 2, &[]);
+    // The session's id is then 2, which takes as many bytes as 99, so that changing it leaves no copy of the row.
+    relay.publish(&other);
+    relay.publish(&(0..6).map(leaked).collect::<Vec<_>>());
+    assert!(relay.term().success());
+    let database = rusqlite::Connection::open(directory.join("history.db")).unwrap();
+    assert_eq!(database.execute("DELETE FROM place WHERE seq = 3", []), Ok(1));
+    assert_eq!(database.execute("UPDATE event_1 SET session = 99 WHERE seq = 4", []), Ok(1));
+    drop(database);
+    let relay = start(&directory, 2, &[]);
+    assert_eq!(erase(&relay, SESSION).json()["erased"], true);
+    assert!(!is_in_files(&directory, SECRET));
+    assert_eq!(replay(&relay, &[]), other);
+}
