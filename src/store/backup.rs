@@ -78,6 +78,10 @@ fn check_unused(target: &Path) -> Result<(), String> {
 fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     // SQLite would read a relative path that starts with `file:` as a URI.
     let (database, copy) = (path::absolute(database)?, path::absolute(copy)?);
+    if database.ends_with(HISTORY_FILE) {
+        // Opening an emptied database would delete its log.
+        history::is_emptied(&database)?;
+    }
     // SQLite accepts an empty file and keeps its mode.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&copy)?;
     // Closing the last connection deletes the `-shm` file. The history needs that file to start on a full disk.

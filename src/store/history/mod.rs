@@ -96,7 +96,13 @@ impl HistoryDatabase {
     pub(crate) fn open(path: &Path, limits: RetentionLimits) -> Result<Self, StoreError> {
         let mut directory = DataDirectory::create_and_lock(path, LOCK)?;
         let file = path.join(HISTORY_FILE);
-        check_emptied(&directory, &file)?;
+        // A first start that was interrupted leaves an empty file too, so the relay must not refuse it.
+        if is_emptied(&file)? {
+            tracing::warn!(
+                path = %file.display(),
+                "history.db is empty, so the history begins again; if it held events, restore a backup"
+            );
+        }
         directory::create_private(&file)?;
         let connection = schema::open(&file, limits.log_bytes())?;
         directory.watch(&file);
@@ -303,19 +309,12 @@ impl HistoryDatabase {
     }
 }
 
-/// Reports a database file that exists but is empty. SQLite would take it for a new one, and delete its log.
-fn check_emptied(directory: &DataDirectory, file: &Path) -> Result<(), StoreError> {
+/// Returns whether a database file exists but is empty. Fails if its log is not empty, which SQLite would delete.
+pub(super) fn is_emptied(file: &Path) -> Result<bool, StoreError> {
     // SQLite also takes a file of one byte for empty.
-    if !file.exists() || directory.file_bytes(HISTORY_FILE) > 1 {
-        return Ok(());
-    }
-    if directory.file_bytes(LOG_FILE) > 0 {
+    let is_empty = file.metadata().is_ok_and(|file| file.len() <= 1);
+    if is_empty && file.with_file_name(LOG_FILE).metadata().is_ok_and(|log| log.len() > 0) {
         return Err(StoreError::Damaged(file.to_owned(), format!("it is empty, but {LOG_FILE} is not")));
     }
-    // A first start that was interrupted leaves such a file too, so the relay must not refuse it.
-    tracing::warn!(
-        path = %file.display(),
-        "history.db is empty, so the history begins again; if it held events, stop the relay and restore a backup"
-    );
-    Ok(())
+    Ok(is_empty)
 }

@@ -77,5 +77,7 @@ fn an_emptied_database_gets_a_warning_or_is_refused() {
     fs::write(&file, "").unwrap();
     let output = command(&["--history", "--port", "0"], &directory).output().unwrap();
     assert!(String::from_utf8(output.stderr).unwrap().contains("is damaged") && output.status.code() == Some(1));
+    let backup = command(&["backup", scratch("backup").to_str().unwrap()], &directory).output().unwrap();
+    assert!(String::from_utf8(backup.stderr).unwrap().contains("is damaged") && !backup.status.success());
     assert!(fs::read(&log).unwrap() == logged);
 }
