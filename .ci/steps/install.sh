@@ -1,0 +1,129 @@
+# shellcheck shell=bash
+# The steps of .ci/run that install programs. Versions are pinned, so that a run fails only because of a change.
+
+sdk_version=0.1.0.dev1
+axe_version=4.14.1
+oidc_provider_version=9.16.1
+oidc_provider_types_version=9.13.1
+node_types_version=20.19.43
+eslint_version=9.39.5
+typescript_version=5.9.3
+bun_types_version=1.4.5
+codex_version=0.177.3
+agents_node=nodejs=22.22.3
+qwen_code_version=0.24.4
+gemini_cli_version=0.72.0
+eventsource_version=4.1.1
+conda_packages=(firefox=157.0 geckodriver=0.37.1 caddy=2.11.2 traefik=3.7.1 oauth2-proxy=7.15.1 ntfy=2.21.0
+    actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0)
+cargo_deb_version=3.8.0
+cargo_semver_checks_version=0.51.0
+
+die() {
+    echo "ci: $*" >&2
+    exit 1
+}
+
+has() {
+    command -v "$1" >/dev/null 2>&1
+}
+
+toolchain() {
+    has cargo || die "no cargo: a Rust toolchain is needed"
+    cargo --version
+    cargo +nightly --version || die "no nightly toolchain: cargo fuzz needs one (rustup toolchain install nightly)"
+}
+
+packages() {
+    local missing=()
+    has curl || missing+=(curl)
+    has c++ || missing+=(g++)
+    has chromium || missing+=(chromium)
+    has chromedriver || missing+=(chromium-driver)
+    has valgrind || missing+=(valgrind)
+    # For promtool; the server that comes with it is not started.
+    has promtool || missing+=(prometheus)
+    has ip || missing+=(iproute2)
+    has git || missing+=(git)
+    has jq || missing+=(jq)
+    has xz || missing+=(xz-utils)
+    has npm || missing+=(npm)
+    has openssl || missing+=(openssl)
+    has nginx || missing+=(nginx-light)
+    has haproxy || missing+=(haproxy)
+    has pgbouncer || missing+=(pgbouncer)
+    has nats-server || missing+=(nats-server)
+    has lintian || missing+=(lintian)
+    has man || missing+=(man-db)
+    has musl-gcc || missing+=(musl-tools)
+    has buildah || missing+=(buildah)
+    has systemd-analyze || missing+=(systemd)
+    compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
+    compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || missing+=(faketime)
+    python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3 python3-venv)
+    if [ ${#missing[@]} -gt 0 ]; then
+        echo "installing: ${missing[*]}"
+        apt-get update -qq
+        apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+    fi
+    curl --version | sed -n 1p
+    chromium --version
+}
+
+# Installs the browsers, proxies and linters that Debian lacks, or has only in old versions.
+conda_programs() {
+    local prefix=$PWD/target/ci/conda
+    has micromamba || die "no micromamba: it installs ${conda_packages[*]} from conda-forge"
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "${conda_packages[@]}"
+    export PATH=$prefix/bin:$PATH
+    caddy version
+}
+
+python() {
+    [ -x "$AEP_PYTHON" ] || python3 -m venv target/ci/venv
+    "$AEP_PYTHON" -m pip install --quiet --disable-pip-version-check "agenteventprotocol-sdk==$sdk_version" \
+        --requirement .ci/requirements.txt
+    "$AEP_PYTHON" -m pip show agenteventprotocol-sdk | sed -n 1,2p
+}
+
+# Installs the accessibility checker for the browser tests, and the JavaScript linter and type checker.
+axe() {
+    npm install --prefix target/ci/axe --silent --no-audit --no-fund "axe-core@$axe_version" \
+        "eslint@$eslint_version" "typescript@$typescript_version" "@types/bun@$bun_types_version"
+    [ -f "$AEP_AXE" ] || die "npm installed no $AEP_AXE"
+    # The identity provider for the single sign-on tests.
+    npm install --prefix target/ci/oidc --silent --no-audit --no-fund "oidc-provider@$oidc_provider_version" \
+        "@types/oidc-provider@$oidc_provider_types_version" "@types/node@$node_types_version"
+    npm install --prefix target/ci/eventsource --silent --no-audit --no-fund "eventsource@$eventsource_version"
+}
+
+# Installs the Codex CLI. Only its test runs it, in a network namespace that has nothing but loopback.
+codex() {
+    npm install --prefix target/ci/codex --silent --no-audit --no-fund "@openai/codex@$codex_version"
+    AEP_CODEX=$(compgen -G "$PWD/target/ci/codex/node_modules/@openai/codex-linux-*/vendor/*/bin/codex")
+    export AEP_CODEX
+}
+
+# Installs Qwen Code and Gemini CLI, with the newer Node.js that they need. They run only as Codex does.
+agents() {
+    local prefix=$PWD/target/ci/agents
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$agents_node"
+    PATH=$prefix/bin:$PATH npm install --global --prefix "$prefix" --silent --no-audit --no-fund \
+        "@qwen-code/qwen-code@$qwen_code_version" "@google/gemini-cli@$gemini_cli_version"
+}
+
+# cargo_tool NAME VERSION [OPTION...]: builds a tool without optimisation, which would take longer than the tool runs.
+# --debug is not enough, because a tool's own profile may optimise its dependencies.
+cargo_tool() {
+    cargo install "$1" --version "$2" --locked --quiet --debug --config profile.dev.debug=0 \
+        --config 'profile.dev.package."*".opt-level=0' "${@:3}"
+}
+
+# Without its default features, cargo-deb runs xz instead of building liblzma.
+cargo_deb() {
+    cargo_tool cargo-deb "$cargo_deb_version" --no-default-features
+}
+
+cargo_semver_checks() {
+    cargo_tool cargo-semver-checks "$cargo_semver_checks_version"
+}
