@@ -22,7 +22,7 @@ use crate::ops::relay_url::RelayUrl;
 /// The default timeout for connecting and for each read.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Ignores the error with which macOS refuses to set a timeout once the peer has closed the socket. Its remaining input
+/// Ignores the error with which macOS refuses to set an option once the peer has closed the socket. Its remaining input
 /// can still be read, and no call on it blocks.
 pub(super) fn ignore_closed(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if Errno::from_io_error(&error) == Some(Errno::INVAL) { Ok(()) } else { Err(error) })

@@ -1,8 +1,10 @@
 //! Binds the listeners of all cores, and accepts sockets from them.
 //!
-//! - A probe socket first binds *without* `SO_REUSEPORT`, to detect a port that is in use. Otherwise a second process
-//!   would silently get half of the clients. The probe never listens, and stays bound until all listeners do, so that
-//!   the port cannot be lost in between.
+//! - On Linux, each core has its own TCP listener. A probe socket first binds *without* `SO_REUSEPORT`, to detect a
+//!   port that is in use. Otherwise a second process would silently get half of the clients. The probe never listens,
+//!   and stays bound until all listeners do, so that the port cannot be lost in between.
+//! - On other systems, the cores share one listener. macOS refuses to bind beside the probe, and its `SO_REUSEPORT`
+//!   does not balance connections.
 //! - A Unix socket gets mode 0600. Its file remains after exit, and the next process replaces it.
 //! - Readiness is edge-triggered: [`Acceptor::accept`] must be called until it returns nothing.
 //! - No event announces a free file descriptor, so accepting is retried on a timer. Meanwhile, reserved descriptors are
@@ -30,6 +32,7 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::token;
 #[cfg(target_os = "linux")]
 use crate::limits::PEER_SILENCE_MAX;
+use crate::ops::platform::is_linux;
 
 /// The length of each listener's accept queue. The kernel may allow fewer.
 const BACKLOG: i32 = 4096;
@@ -41,7 +44,12 @@ const RETRY: Duration = Duration::from_millis(100);
 /// Returns the bound address and one listener per core.
 pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
     match address {
-        ListenAddress::Inet(address) => bind_port(*address, cores),
+        ListenAddress::Inet(address) if is_linux() => bind_port_per_core(*address, cores),
+        ListenAddress::Inet(address) => {
+            let socket = bind_tcp(*address, false)?;
+            socket.listen(BACKLOG)?;
+            adopt(&socket.into(), cores)
+        }
         ListenAddress::Unix(path) => {
             // The lock keeps two processes that start together from replacing each other's socket.
             let directory = File::open(path.parent().unwrap_or(path))?;
@@ -54,7 +62,7 @@ pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenA
     }
 }
 
-fn bind_port(address: SocketAddr, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
+fn bind_port_per_core(address: SocketAddr, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
     let probe = bind_tcp(address, false)?;
     let local = probe.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
     let listeners = (0..cores).map(|_| {
@@ -106,7 +114,6 @@ pub(super) fn adopt(listener: &std::net::TcpListener, cores: usize) -> io::Resul
 }
 
 /// The limit on unsent bytes in a socket's kernel buffer.
-#[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Binds a TCP socket. `SO_REUSEADDR` allows a restart despite connections in `TIME_WAIT`, without sharing the port.
@@ -125,6 +132,9 @@ fn bind_tcp(address: SocketAddr, shared: bool) -> io::Result<Socket> {
 /// Sets the options that accepted sockets inherit.
 #[cfg(target_os = "linux")]
 fn set_inherited_options(socket: &SockRef<'_>) -> io::Result<()> {
+    if !is_linux() {
+        return Ok(());
+    }
     // A full socket then becomes writable in small steps, which shows that its peer is reading. A slow consumer's
     // backlog also stays in the relay, where it is counted, instead of in megabytes of kernel memory.
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
@@ -173,8 +183,11 @@ struct Listener {
 impl Listener {
     fn accept(&self) -> io::Result<TcpStream> {
         loop {
-            let accepted =
-                if self.is_tcp { self.socket.accept().map(|(stream, _)| stream) } else { accept_unix(&self.socket) };
+            let accepted = if self.is_tcp && is_linux() {
+                self.socket.accept().map(|(stream, _)| stream)
+            } else {
+                accept_any(&self.socket)
+            };
             match accepted {
                 // The client has already gone, or a signal interrupted the call.
                 Err(error) if is_transient(&error) => {}
@@ -325,10 +338,15 @@ impl Acceptor {
     }
 }
 
-/// Accepts from a Unix socket, whose addresses `mio`'s `TcpListener` rejects.
-fn accept_unix(listener: &TcpListener) -> io::Result<TcpStream> {
+/// Accepts a connection whatever its peer's address. `mio`'s `TcpListener` fails without an IP address, which a Unix
+/// socket never has, and which macOS omits if the client has already reset the connection.
+fn accept_any(listener: &TcpListener) -> io::Result<TcpStream> {
     let (socket, _) = SockRef::from(listener).accept()?;
     socket.set_nonblocking(true)?;
+    if !is_linux() {
+        // This replaces `TCP_NOTSENT_LOWAT`, but also counts the bytes in flight.
+        let _already_reset = socket.set_send_buffer_size(UNSENT_BYTES_MAX as usize);
+    }
     Ok(TcpStream::from_std(socket.into()))
 }
 

@@ -142,7 +142,9 @@ impl Socket {
     /// Sets how long the kernel waits for the peer to accept data before it fails the connection.
     pub(super) fn set_stall_timeout(&self, timeout: Option<Duration>) {
         #[cfg(target_os = "linux")]
-        let _not_tcp = SockRef::from(&self.stream).set_tcp_user_timeout(timeout);
+        if crate::ops::platform::is_linux() {
+            let _not_tcp = SockRef::from(&self.stream).set_tcp_user_timeout(timeout);
+        }
         #[cfg(not(target_os = "linux"))]
         let _unsupported = timeout;
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::thread;
 
 use crate::limits::CORES_MAX;
+use crate::ops::platform::{is_linux, read_proc, read_sysctl};
 
 /// Descriptors reserved for the process: standard streams, signals and short-lived files.
 const DESCRIPTORS_PROCESS: u64 = 64;
@@ -31,13 +32,14 @@ impl Machine {
     /// does not report them, assumes one core and 1,024 descriptors.
     #[must_use]
     pub fn probe() -> Self {
-        Self { descriptors: rlimit::increase_nofile_limit(u64::MAX).unwrap_or(1024), ..Self::current() }
+        let _keeps_the_current_limit = rlimit::increase_nofile_limit(u64::MAX);
+        Self::current()
     }
 
     /// Detects the resources without changing the process's limits.
     pub(crate) fn current() -> Self {
         let cores = thread::available_parallelism().map_or(1, NonZero::get).min(CORES_MAX);
-        Self { cores, descriptors: rlimit::Resource::NOFILE.get_soft().unwrap_or(1024), memory: memory() }
+        Self { cores, descriptors: descriptors(), memory: memory() }
     }
 
     /// Returns how many connections the unreserved descriptors allow, at least 1.
@@ -54,17 +56,26 @@ impl Machine {
 /// Call it before starting a thread. In a process with several threads, Linux waits for an RCU grace period whenever it
 /// doubles the table, which blocks `accept`, and so the event loop, for tens of milliseconds.
 pub(crate) fn reserve_descriptor_table(connections: usize) {
+    if !is_linux() {
+        return;
+    }
     let limit = rlimit::Resource::NOFILE.get_soft().unwrap_or(0);
     let highest = (connections as u64).saturating_add(DESCRIPTORS_PROCESS).min(limit.saturating_sub(1));
     // The table keeps its size when the duplicate is closed. After a failure, the table grows on demand.
     drop(rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), i32::try_from(highest).unwrap_or(0)));
 }
 
+/// Returns the file descriptor limit. macOS accepts a soft limit above the one that it enforces.
+fn descriptors() -> u64 {
+    let soft = rlimit::Resource::NOFILE.get_soft().unwrap_or(1024);
+    soft.min(read_sysctl("kern.maxfilesperproc").unwrap_or(u64::MAX))
+}
+
 /// Returns the available bytes, ignoring limits that cannot be read.
 fn memory() -> u64 {
     let space = rlimit::Resource::AS.get_soft().unwrap_or(u64::MAX);
-    let installed = fs::read_to_string("/proc/meminfo").ok().and_then(|text| installed(&text)).unwrap_or(u64::MAX);
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let installed = read_sysctl("hw.memsize").or_else(|| installed(&read_proc("meminfo")?)).unwrap_or(u64::MAX);
+    let groups = read_proc("self/cgroup").unwrap_or_default();
     space.min(installed).min(group_limit(&groups, |file| fs::read_to_string(Path::new(CONTROL_GROUPS).join(file)).ok()))
 }
 

@@ -11,6 +11,7 @@ pub mod log;
 pub(crate) mod machine;
 pub mod metrics;
 pub mod origins;
+pub(crate) mod platform;
 pub(crate) mod proxies;
 pub mod relay_url;
 pub(crate) mod renewable;

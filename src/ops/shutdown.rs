@@ -2,11 +2,11 @@
 //!
 //! The first SIGTERM or SIGINT starts a drain. Another one exits at once with status 1, unless it follows the first
 //! within [`REPEAT_WINDOW`]. SIGHUP starts a reload, unless the process inherited it as ignored, as under `nohup`.
+//! That exception applies only on Linux.
 //!
 //! The drain and the reload each run on their own thread, because they may wait for startup or for a file. Any number
 //! of SIGHUPs that arrive during a reload cause one more reload.
 
-use std::fs;
 use std::io;
 use std::process;
 use std::thread;
@@ -18,6 +18,7 @@ use signal_hook::iterator::Signals;
 use signal_hook::low_level::signal_name;
 
 use crate::ops::log;
+use crate::ops::platform::read_proc;
 
 /// A signal that follows the first within this time is the same request. `timeout`, for example, signals its child and
 /// then the whole process group.
@@ -30,7 +31,7 @@ const REPEAT_WINDOW: Duration = Duration::from_millis(250);
 /// # Errors
 /// The handlers or a thread could not be set up.
 pub fn on_signals(drain: impl Fn() + Send + 'static, reload: impl Fn() + Send + 'static) -> io::Result<()> {
-    let is_ignored = fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores(&status, SIGHUP));
+    let is_ignored = read_proc("self/status").is_some_and(|status| ignores(&status, SIGHUP));
     let mut signals = Signals::new([SIGHUP, SIGTERM, SIGINT].iter().skip(usize::from(is_ignored)))?;
     let (drain, reload) = (on_demand("drain", drain)?, on_demand("reload", reload)?);
     thread::Builder::new().name("signals".to_owned()).spawn(move || {

@@ -6,6 +6,7 @@ use tracing::{info, warn};
 
 use crate::engine::Bound;
 use crate::engine::service::Mail;
+use crate::ops::platform::{is_linux, read_proc};
 
 /// Applies `AEP_IO_URING`, where `None` stands for `auto`.
 pub(super) fn choose<M: Mail>(engine: &mut Bound<M>, setting: Option<bool>) {
@@ -28,6 +29,9 @@ pub(super) fn choose<M: Mail>(engine: &mut Bound<M>, setting: Option<bool>) {
 /// Creates the rings on a short-lived thread. Closing a ring interrupts the thread that created it, which would fail a
 /// blocking call in the host of an embedded relay with `EINTR`.
 fn create_rings<M: Mail>(engine: &mut Bound<M>) -> io::Result<()> {
+    if !is_linux() {
+        return Err(io::Error::other("it requires Linux"));
+    }
     thread::scope(|scope| {
         let created = thread::Builder::new().spawn_scoped(scope, || engine.use_io_uring())?.join();
         created.unwrap_or_else(|_| Err(io::Error::other("the setup thread panicked")))
@@ -37,6 +41,6 @@ fn create_rings<M: Mail>(engine: &mut Bound<M>) -> io::Result<()> {
 /// Returns whether a seccomp filter may apply. A process cannot read its filter, and the filter can answer any probe,
 /// including the `fork` for one, by killing it.
 fn may_be_filtered() -> bool {
-    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return cfg!(target_os = "linux") };
+    let Some(status) = read_proc("self/status") else { return is_linux() };
     status.lines().filter_map(|line| line.strip_prefix("Seccomp:")).any(|mode| mode.trim() != "0")
 }

@@ -23,7 +23,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("limits", &[]),
     ("wire", &["base", "limits"]),
     ("ops", &["wire::json", "base", "limits"]),
-    ("engine", &["wire", "base", "limits", "ops::metrics", "ops::proxies"]),
+    ("engine", &["wire", "base", "limits", "ops::metrics", "ops::platform", "ops::proxies"]),
     (
         "store",
         &[
@@ -113,10 +113,9 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/config/",
             "ops/machine.rs",
             "ops/metrics/process.rs",
+            "ops/platform.rs",
             "ops/renewable.rs",
-            "ops/shutdown.rs",
             "server.rs",
-            "server/io_uring.rs",
             "server/preflight.rs",
             "server/snapshot.rs",
             "store/backup.rs",
@@ -153,7 +152,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/socket.rs",
         ],
     ),
-    (&["std::env"], &["build.rs", "commands/client/hook/", "ops/config.rs", "ops/machine.rs"]),
+    (&["std::env"], &["build.rs", "commands/client/hook/", "ops/config.rs", "ops/machine.rs", "ops/platform.rs"]),
     (
         &["std::thread", "thread::"],
         &[

@@ -8,7 +8,7 @@ use crate::support::*;
 
 /// Runs the relay to its end. Only for invocations that must not serve: with a free port they would run on.
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let mut command = Command::new(Relay::binary());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
     }
@@ -202,7 +202,7 @@ fn a_misspelt_variable_is_warned_of_by_name_alone() {
 #[test]
 fn a_variable_that_is_no_unicode_is_refused_not_ignored() {
     use std::os::unix::ffi::OsStrExt;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let mut command = Command::new(Relay::binary());
     command.env("AEP_PORT", std::ffi::OsStr::from_bytes(b"80\xff"));
     let output = command.stdin(Stdio::null()).output().unwrap();
     assert_eq!(output.status.code(), Some(2));

@@ -29,7 +29,7 @@ const ENCODINGS: [fn(&str) -> Vec<u8>; 4] = [
 
 /// The program with these arguments, which knows of that relay and nothing else.
 fn client(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let mut command = Command::new(Relay::binary());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
     }

@@ -47,7 +47,7 @@ impl Watched {
 
 /// The program with these arguments, which knows of that listener and nothing else.
 fn command(url: &str, token: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let mut command = Command::new(Relay::binary());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
     }

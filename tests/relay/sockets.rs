@@ -1,5 +1,7 @@
 //! A relay that listens on sockets in the file system: its clients are a proxy, and the commands of the same binary.
 
+mod fallbacks;
+
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -94,7 +96,7 @@ fn a_socket_that_a_service_manager_has_opened_keeps_its_mode() {
     BufReader::new(relay.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert!(line.starts_with(&format!("aep-relay on unix:{} (", path.display())), "{line}");
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
-    let mut check = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let mut check = Command::new(Relay::binary());
     check.arg("check").arg(format!("unix:{}", path.display()));
     assert!(check.output().unwrap().status.success());
     relay.kill().unwrap();

@@ -77,8 +77,7 @@ impl Options {
     /// The command that starts the relay. It runs on two cores (or `TEST_CORES`), so that the ways between cores are
     /// taken on every machine.
     pub fn command(&self) -> Command {
-        let built = || env!("CARGO_BIN_EXE_aep-relay").into();
-        let binary = std::env::var_os("AEP_TEST_RELAY").unwrap_or_else(built);
+        let binary = Relay::binary();
         let mut command = if self.before.is_empty() {
             Command::new(binary)
         } else {
@@ -113,6 +112,11 @@ pub struct Relay {
 }
 
 impl Relay {
+    /// Returns the program under test: `AEP_TEST_RELAY`, or else the one that Cargo built.
+    pub fn binary() -> PathBuf {
+        std::env::var_os("AEP_TEST_RELAY").map_or_else(|| env!("CARGO_BIN_EXE_aep-relay").into(), PathBuf::from)
+    }
+
     /// Starts a relay on a free port of the loopback and waits for its boot line. `TEST_TLS=1` turns TLS on, and
     /// `TEST_HISTORY=1` the stored history.
     #[track_caller]

@@ -10,10 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FileType, fstat};
 use rustix::io::retry_on_intr;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
+
+use crate::ops::platform::is_linux;
 
 static EXIT_LOCK: Mutex<()> = Mutex::new(());
 
@@ -25,6 +28,10 @@ pub(in crate::commands) fn defer_exit() -> MutexGuard<'static, ()> {
 /// Exits as soon as the reader of standard output is gone. A command that waits for events would otherwise notice
 /// only at its next write, and `tail | head -1` would hang until then.
 pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
+    // macOS also reports a hangup for a socket whose peer has stopped sending but still reads.
+    if !is_linux() && FileType::from_raw_mode(fstat(io::stdout())?.st_mode) == FileType::Socket {
+        return Ok(());
+    }
     thread::Builder::new().name("output".to_owned()).spawn(|| {
         let stdout = io::stdout();
         // Linux reports errors and hangups without a request, but macOS watches only what is requested. On a file, the

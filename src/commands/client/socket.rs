@@ -171,7 +171,7 @@ fn connect_tcp(uri: &Uri, port: u16) -> io::Result<TcpStream> {
         }
     }
     let stream = connected?;
-    stream.set_nodelay(true)?;
+    ignore_closed(stream.set_nodelay(true))?;
     Ok(stream)
 }
 

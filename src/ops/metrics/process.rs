@@ -7,6 +7,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::ops::platform::{is_linux, read_proc};
+
 /// The unit of times in `/proc`, whatever the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 /// Above this many connections, descriptors are estimated: listing them takes a microsecond each.
@@ -22,8 +24,8 @@ pub(super) struct ProcessMetric {
 }
 
 pub(super) fn process_metrics(connections: u64) -> Vec<ProcessMetric> {
-    let read = |file| fs::read_to_string(file).unwrap_or_default();
-    let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+    let read = |file| read_proc(file).unwrap_or_default();
+    let (stat, status) = (read("self/stat"), read("self/status"));
     let row =
         |name, help, is_counter, value: Option<f64>| value.map(|value| ProcessMetric { name, help, is_counter, value });
     let rows = [
@@ -67,6 +69,9 @@ fn descriptors_max() -> Option<f64> {
 /// descriptors in the last listing.
 fn open_descriptors(connections: u64) -> Option<u64> {
     static OTHERS: AtomicU64 = AtomicU64::new(0);
+    if !is_linux() {
+        return None;
+    }
     let reported = fs::metadata("/proc/self/fd").ok()?.len();
     if reported > 0 {
         return Some(reported);
@@ -84,7 +89,7 @@ fn open_descriptors(connections: u64) -> Option<u64> {
 fn started(stat: &str) -> Option<f64> {
     static STARTED: OnceLock<Option<f64>> = OnceLock::new();
     *STARTED.get_or_init(|| {
-        let uptime: f64 = fs::read_to_string("/proc/uptime").ok()?.split(' ').next()?.parse().ok()?;
+        let uptime: f64 = read_proc("uptime")?.split(' ').next()?.parse().ok()?;
         let age = (uptime - stat_field(stat, 22)? / TICKS_PER_SECOND).max(0.0);
         let start = SystemTime::now().checked_sub(Duration::try_from_secs_f64(age).ok()?)?;
         start.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs_f64())
@@ -111,6 +116,7 @@ mod tests {
         assert_eq!(status_field("", "Threads:"), None);
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn this_process_has_all_metrics_and_a_recent_start_time() {
         let process_metrics = process_metrics(0);

@@ -42,21 +42,21 @@ pub(super) fn lock(session: &str) -> Result<OwnedFd, String> {
     }
 }
 
-/// Binds an abstract socket name. Unlike a lock file, it works across users, needs no writable directory and
-/// disappears with the process.
-#[cfg(target_os = "linux")]
+/// Takes the lock in a way that works across users, needs no writable directory and ends with the process.
+///
+/// On Linux, the lock is an abstract socket name. Elsewhere, all sessions share an advisory lock on a directory.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 fn try_lock(session: &str) -> io::Result<OwnedFd> {
-    use std::os::linux::net::SocketAddrExt;
-    use std::os::unix::net::{SocketAddr, UnixDatagram};
+    #[cfg(target_os = "linux")]
+    if crate::ops::platform::is_linux() {
+        use std::os::linux::net::SocketAddrExt;
+        use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-    let name = format!("aep-relay-pub-{:08x}", crc32fast::hash(session.as_bytes()));
-    Ok(UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)?.into())
-}
-
-/// Takes an advisory lock on a directory that every user can open. All sessions share it.
-#[cfg(not(target_os = "linux"))]
-fn try_lock(_session: &str) -> io::Result<OwnedFd> {
-    let directory = std::fs::File::open("/tmp")?;
+        let name = format!("aep-relay-pub-{:08x}", crc32fast::hash(session.as_bytes()));
+        return Ok(UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)?.into());
+    }
+    // A starting relay locks the directory of its Unix socket, so a lock on `/tmp` could block it.
+    let directory = std::fs::File::open("/etc")?;
     directory.try_lock()?;
     Ok(directory.into())
 }

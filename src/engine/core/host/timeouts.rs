@@ -102,7 +102,7 @@ impl<S: Service> ServiceHost<S> {
     fn on_event_stream_deadline(&mut self, id: ConnId) {
         let (now, awake_since) = (self.now(), self.context().resources.clock.awake_since());
         let Some(mut conn) = self.find(id) else { return };
-        // The kernel times out a TCP peer that accepts no data, but not the peer of a Unix socket.
+        // Only Linux times out a peer that accepts no data, and only over TCP.
         let stuck_since = conn.progress_at.max(conn.behind_since).max(awake_since);
         if !conn.queue.is_empty() && !conn.flags.may_stall && stuck_since.after(PEER_SILENCE_MAX).is_due(now) {
             conn.end(Ending::Silent);

@@ -1,0 +1,31 @@
+//! Chooses between Linux's interfaces and the fallbacks for other systems.
+//!
+//! Branch on [`is_linux`] wherever both branches compile, so that tests on Linux can run the fallbacks too.
+
+use std::sync::LazyLock;
+use std::{env, fs};
+
+/// Returns whether to use Linux's interfaces. This is a constant in a release build. In a debug build, setting
+/// `TEST_AEP_FALLBACKS` selects the fallbacks.
+#[inline]
+pub(crate) fn is_linux() -> bool {
+    static FORCES_FALLBACKS: LazyLock<bool> = LazyLock::new(|| env::var_os("TEST_AEP_FALLBACKS").is_some());
+    cfg!(target_os = "linux") && !(cfg!(debug_assertions) && *FORCES_FALLBACKS)
+}
+
+/// Reads a file below Linux's `/proc`. Returns `None` if the file is unreadable, and on other systems.
+pub(crate) fn read_proc(name: &str) -> Option<String> {
+    is_linux().then(|| fs::read_to_string(format!("/proc/{name}")).ok())?
+}
+
+/// Reads a numeric variable of the macOS kernel. Returns `None` if the variable is unreadable, and on other systems.
+#[cfg_attr(not(target_os = "macos"), expect(unused_variables))]
+pub(super) fn read_sysctl(name: &str) -> Option<u64> {
+    cfg_select! {
+        target_os = "macos" => {
+            use sysctl::{Ctl, Sysctl};
+            Ctl::new(name).ok()?.value_string().ok()?.parse().ok()
+        }
+        _ => { None }
+    }
+}

@@ -1,0 +1,62 @@
+//! Behaviour that Linux and other systems implement differently. `.ci/platforms fallbacks` repeats these tests with the
+//! other systems' code.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+
+use crate::support::*;
+
+fn uses_fallbacks() -> bool {
+    std::env::var_os("TEST_AEP_FALLBACKS").is_some()
+}
+
+#[test]
+fn cores_share_one_listener_only_with_the_fallbacks() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_CORES", 3);
+    });
+    // The table can repeat or omit rows while other tests open sockets.
+    let listening = format!("0100007F:{:04X} 00000000:0000 0A", relay.address().port());
+    let count = || fs::read_to_string("/proc/net/tcp").unwrap().matches(&listening).count();
+    wait_until("the expected number of listeners", || count() == if uses_fallbacks() { 1 } else { 3 });
+
+    let mut streams: Vec<_> = (0..30).map(|_| Sse::subscribe(&relay, &[])).collect();
+    let events = numbered("s", 1..=3);
+    relay.publish(&events);
+    streams.iter_mut().for_each(|stream| stream.expect(&events));
+
+    let second = Options::default().env("AEP_PORT", relay.address().port()).command().output().unwrap();
+    assert!(!second.status.success() && String::from_utf8_lossy(&second.stderr).contains("in use"), "{second:?}");
+}
+
+#[test]
+fn metrics_from_proc_are_omitted_only_with_the_fallbacks() {
+    let metrics = Relay::plain().metrics();
+    assert!(metrics.contains("process_max_fds"));
+    for name in ["process_cpu_seconds", "process_resident_memory_bytes", "process_open_fds"] {
+        assert_eq!(metrics.contains(name), !uses_fallbacks(), "{name}");
+    }
+}
+
+#[test]
+fn a_waiting_publisher_does_not_keep_a_relay_from_binding_in_tmp() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let mut command = Options::default().env("AEP_URL", format!("http://{}", silent.local_addr().unwrap())).command();
+    let mut publisher = command.args(["pub", "--type=run.started", "--session=waits-for-a-relay"]).spawn().unwrap();
+    let mut connections = Vec::new();
+    wait_until("the publisher to take its lock and connect", || silent.accept().map(|c| connections.push(c)).is_ok());
+
+    let socket = Path::new("/tmp").join(scratch("relay").file_name().unwrap());
+    let mut relay =
+        Options::default().env("AEP_LISTEN", format!("unix:{}", socket.display())).command().spawn().unwrap();
+    wait_until("the relay's socket", || socket.exists());
+    let has_waited = publisher.try_wait().unwrap().is_none();
+    for process in [&mut publisher, &mut relay] {
+        process.kill().unwrap();
+        process.wait().unwrap();
+    }
+    fs::remove_file(socket).unwrap();
+    assert!(has_waited, "the relay started only after the publisher had given up");
+}
