@@ -57,7 +57,8 @@ impl ClientUsage {
         let mut rates = lock(&self.rates);
         if rates.len() == rates.capacity() {
             let now = Now(self.now.load(Ordering::Relaxed));
-            rates.retain(|_, rate| Arc::strong_count(rate) > 1 || !rate.is_rested(now));
+            // Unlike `strong_count`, `get_mut` makes the last holder's charges visible.
+            rates.retain(|_, rate| Arc::get_mut(rate).is_none_or(|rate| !rate.is_rested(now)));
             // Reserve space for as many new entries as the sweep kept, so that sweeps stay rare.
             let kept = rates.len();
             rates.reserve(kept);

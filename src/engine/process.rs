@@ -164,13 +164,14 @@ impl Process {
         self.loads.len()
     }
 
-    /// Records whether a draining core is busy. Returns whether any core is.
+    /// Records whether a draining core is busy. Returns whether any core is. If none is, the caller sees the messages
+    /// that the others sent while they were busy.
     pub(super) fn report_busy(&self, core: CoreId, is_busy: bool) -> bool {
         let (all, own) = (u64::MAX >> (64 - self.cores()), 1 << core.0);
         let before = if is_busy {
-            self.busy_cores.fetch_or(own, Ordering::Relaxed)
+            self.busy_cores.fetch_or(own, Ordering::AcqRel)
         } else {
-            self.busy_cores.fetch_and(!own, Ordering::Relaxed)
+            self.busy_cores.fetch_and(!own, Ordering::AcqRel)
         };
         is_busy || before & all & !own != 0
     }

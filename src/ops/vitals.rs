@@ -118,7 +118,7 @@ impl Vitals {
     /// Returns the current phase.
     #[must_use]
     pub fn phase(&self) -> LifePhase {
-        match self.phase.load(Ordering::Relaxed) {
+        match self.phase.load(Ordering::Acquire) {
             0 => LifePhase::Starting,
             1 => LifePhase::Serving,
             _ => LifePhase::Draining,
@@ -127,7 +127,8 @@ impl Vitals {
 
     /// Advances to `phase`, but never goes back. Returns whether the phase changed.
     pub fn enter(&self, phase: LifePhase) -> bool {
-        self.phase.fetch_max(phase as u8, Ordering::Relaxed) < phase as u8
+        // A readiness check that sees the phase must also see the flags that startup has set.
+        self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
     }
 
     /// Records whether an operator wants the relay to report itself as ready.

@@ -86,8 +86,9 @@ impl HealthMonitor {
         metrics.cluster_lag_seconds.set(lag.as_secs());
         metrics.cluster_queue_bytes.set(link.queued.get() as u64);
         link.event_bytes_max.store(stream.event_bytes_max(), Ordering::Relaxed);
-        link.is_ready.store(level == HealthLevel::Ready, Ordering::Relaxed);
-        link.is_available.store(level < HealthLevel::Unavailable, Ordering::Relaxed);
+        // A core that sees these flags must also see the size limit, and the events that were sent to the cores.
+        link.is_ready.store(level == HealthLevel::Ready, Ordering::Release);
+        link.is_available.store(level < HealthLevel::Unavailable, Ordering::Release);
         vitals.set_cluster(ClusterStatus { ready: level == HealthLevel::Ready, members });
         match level {
             HealthLevel::Ready => (self.refilling, self.progress) = (None, None),

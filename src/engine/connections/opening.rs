@@ -13,7 +13,8 @@
 
 pub(in crate::engine) mod state;
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::Ordering::{Acquire, SeqCst};
+use std::sync::atomic::fence;
 use std::time::Duration;
 
 use self::state::{StreamRequest, WaitingPublishes};
@@ -144,7 +145,10 @@ fn opening_cores(process: &Process) -> u64 {
     let handed_over = || bits(process.handover_senders.get().into_iter().flatten().map(|sender| !sender.is_empty()));
     let listeners = process.opening.iter().map(|status| status.listeners.get().map_or(&[][..], Vec::as_slice));
     // A connection passes these places in this order, so it is seen even if it moves during the check.
-    waiting_clients(listeners) | announced() | handed_over() | announced()
+    let waiting = waiting_clients(listeners);
+    // A system call is not a memory barrier.
+    fence(Acquire);
+    waiting | announced() | handed_over() | announced()
 }
 
 fn status(resources: &CoreResources) -> &OpeningStatus {

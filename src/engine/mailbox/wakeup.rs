@@ -52,9 +52,11 @@ pub(in crate::engine) fn notify(inboxes: &[Inbox], awaited: Awaited) {
     fence(Ordering::SeqCst);
     for inbox in inboxes {
         let waits = |bits: u8| bits & awaited.0 != 0;
-        if waits(inbox.awaited.load(Ordering::Relaxed)) && waits(inbox.awaited.fetch_and(!awaited.0, Ordering::Relaxed))
+        // A core that clears the notification must then see its bit cleared, or `wait_for` would not set it again.
+        // `Release` is not enough, because the core may overwrite this store without having read it.
+        if waits(inbox.awaited.load(Ordering::Relaxed)) && waits(inbox.awaited.fetch_and(!awaited.0, Ordering::SeqCst))
         {
-            inbox.notified.store(true, Ordering::Relaxed);
+            inbox.notified.store(true, Ordering::SeqCst);
             inbox.wake();
         }
     }

@@ -77,7 +77,7 @@ impl CoreCluster {
     }
 
     pub(in crate::relay) fn is_available(&self) -> bool {
-        self.link.is_available.load(Ordering::Relaxed)
+        self.link.is_available.load(Ordering::Acquire)
     }
 
     pub(in crate::relay) fn is_idle(&self) -> bool {
@@ -185,7 +185,7 @@ impl Relay {
         // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It
         // waits only on a relay that is behind, which would deliver old events as live ones.
         let is_live_only = spec.live && spec.from == subscription::SubscriptionStart::Now;
-        let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Relaxed);
+        let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Acquire);
         if self.cluster.as_ref().is_some_and(|cluster| waits(&cluster.link)) {
             self.fence(conn, FencedRequest::Subscription(spec));
         } else {
