@@ -27,7 +27,7 @@ pub use flock::{Flock, Piece};
 pub use http::{Http, Response, query, request};
 pub use port::free_address;
 pub use relay::{Options, Relay, data_directory};
-pub use scratch::{scratch, scratch_directory, system_scratch};
+pub use scratch::{damage_file, scratch, scratch_directory, system_scratch};
 pub use skip::skip;
 pub use sse::{Message, Sse};
 pub use wait::{DEADLINE, wait_until};

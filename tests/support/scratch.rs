@@ -23,3 +23,12 @@ pub fn system_scratch(name: &str) -> PathBuf {
 fn unused_in(directory: &Path, name: &str) -> PathBuf {
     directory.join(format!("aep-{:016x}-{name}", getrandom::u64().unwrap()))
 }
+
+/// Overwrites the first byte of every copy of `text` in a file.
+pub fn damage_file(path: &Path, text: &str, byte: u8) {
+    let mut bytes = std::fs::read(path).unwrap();
+    let offsets: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())).collect();
+    assert!(!offsets.is_empty(), "{} does not contain {text}", path.display());
+    offsets.into_iter().for_each(|at| bytes[at] = byte);
+    std::fs::write(path, bytes).unwrap();
+}

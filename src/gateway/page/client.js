@@ -39,7 +39,7 @@
  *
  * @typedef {Selection & Handlers} Subscription
  * @typedef {Selection & {limit?: number, before?: string | null, until?: string, signal?: AbortSignal}} PageQuery
- * @typedef {{next: string | null, cursor: string, recent_cursor?: string}} Page
+ * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true}} Page
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
  * @typedef {{session: string, agent: string, control?: {accepts?: unknown, ack_window_ms?: unknown}}} Claim
  * @typedef {{type: string, session: string, id?: string} & Record<string, unknown>} Command

@@ -95,3 +95,32 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     page.wait_for("#sessions .name", "ancient label");
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
+
+#[test]
+fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading() {
+    let Some(program) = Chromium::find() else { return };
+    let directory = scratch_directory("page-damage");
+    let start =
+        || Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
+    let mut relay = start();
+    for (session, count) in [("short", 3), ("long", 600)] {
+        let mut events = numbered(session, 0..count);
+        events[1] = event(session, 1).text("subject", "soon-to-be-damaged").build();
+        relay.publish(&events);
+    }
+    relay.term();
+    damage_file(&directory.join("history.db"), "soon-to-be-damaged", b'm');
+    let relay = start();
+
+    let mut page = Page::open(&program, &relay, &format!("http://{}/#session=short", relay.address()));
+    page.wait_for("#loaded", "2 loaded");
+    page.wait_for("#extent", "damaged");
+
+    // The newest page of this session is intact.
+    page.visit(&format!("http://{}/?again#session=long", relay.address()));
+    page.wait_for("#loaded", "500 loaded");
+    assert_eq!(page.evaluate("document.querySelector('#extent').textContent.includes('damaged')"), false);
+    page.call_browser("Browser.setDownloadBehavior", json!({"behavior": "deny"}));
+    page.press("#download", "Download");
+    page.wait_for("#extent", "damaged");
+}

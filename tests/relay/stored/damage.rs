@@ -4,16 +4,6 @@ use super::*;
 
 const MARK: &str = "soon-to-be-damaged";
 
-/// Overwrites the start of every copy of [`MARK`] in the directory's database.
-fn overwrite_mark(directory: &Path, byte: u8) {
-    let path = directory.join("history.db");
-    let mut bytes = fs::read(&path).unwrap();
-    let offsets: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(MARK.as_bytes())).collect();
-    assert!(!offsets.is_empty());
-    offsets.into_iter().for_each(|at| bytes[at] = byte);
-    fs::write(path, bytes).unwrap();
-}
-
 /// Reads a cursor replay in order. A gap notice appears as `gap`.
 fn with_gaps(mut stream: CursorStream) -> Vec<String> {
     let messages = std::iter::from_fn(|| stream.message()).take_while(|message| *message != Received::Live);
@@ -34,7 +24,7 @@ fn every_kind_of_read_reports_a_damaged_event_and_continues_after_it() {
         events[2] = event("s", 2).data(&format!(r#"{{"text":"{MARK}"}}"#)).build();
         relay.publish(&events);
         assert!(relay.term().success());
-        overwrite_mark(&directory, byte);
+        damage_file(&directory.join("history.db"), MARK, byte);
         let relay = start(&directory, 2, &[]);
         events[2] = "gap".to_owned();
         for filter in ["{}", r#"{"session":"s"}"#, r#"{"type":"run.*"}"#] {
@@ -55,6 +45,27 @@ fn every_kind_of_read_reports_a_damaged_event_and_continues_after_it() {
         // The page of two events counts too, because it reads one more to learn whether it is the last page.
         assert_eq!(relay.metric("history_read_errors", ""), 9);
         wait_until("the damage is logged", || relay.stderr().contains("history.db has damaged events"));
+    }
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn tail_last_reports_a_gap_only_if_it_meets_a_damaged_event() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[]);
+    let mut events = [numbered("s", 0..3), numbered("intact", 0..2)].concat();
+    events[1] = event("s", 1).text("subject", MARK).build();
+    relay.publish(&events);
+    assert!(relay.term().success());
+    damage_file(&directory.join("history.db"), MARK, b'm');
+    let relay = start(&directory, 2, &[]);
+    let port = relay.address().port().to_string();
+    for (session, printed, has_gap) in [("s", [0, 2], true), ("intact", [3, 4], false)] {
+        let arguments = ["tail", "--last", "9", "--no-follow", "--session", session, "--port", &port];
+        let output = command(&arguments, &directory).env("AEP_TOKEN", TOKEN).output().unwrap();
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert_eq!(stdout.lines().collect::<Vec<_>>(), printed.map(|index| &events[index]), "{stderr}");
+        assert_eq!(stderr.contains("gap: the relay left out events that are damaged"), has_gap, "{stderr}");
     }
 }
 

@@ -15,6 +15,15 @@ use crate::wire::rfc3339::unix_ms;
 /// Maximum items per page of `/history`.
 const PAGE_ITEMS_MAX: usize = 1000;
 
+/// What the pages of `/history` report besides their items.
+#[derive(Default)]
+pub(super) struct HistoryNotes {
+    /// The first page's cursor, for the events that follow.
+    pub(super) cursor: Option<String>,
+    /// Whether a page left out a damaged event.
+    pub(super) is_damaged: bool,
+}
+
 /// The latest of the events that were offered.
 pub(super) struct LatestEvents {
     count: usize,
@@ -47,17 +56,17 @@ impl LatestEvents {
         self.events.into_values()
     }
 
-    /// Reads the candidates from `/history`, and returns a cursor for the events that follow them.
-    pub(super) fn read_history(&mut self, subscription: &TailSubscription<'_>) -> Result<Option<String>, LinkError> {
-        let mut cursor = None;
+    /// Reads the candidates from `/history`.
+    pub(super) fn read_history(&mut self, subscription: &TailSubscription<'_>) -> Result<HistoryNotes, LinkError> {
+        let mut notes = HistoryNotes::default();
         let sessions = match subscription.sessions() {
             Some(named) => named.into_iter().collect::<BTreeSet<_>>().into_iter().collect(),
-            None => self.latest_sessions(subscription, &mut cursor)?,
+            None => self.latest_sessions(subscription, &mut notes)?,
         };
         for session in sessions {
             let mut newest_first: Vec<String> = Vec::new();
             let query = format!("session={}&limit={}", percent_encode(&session), self.count.min(PAGE_ITEMS_MAX));
-            read_pages(subscription, &query, &mut cursor, |page| {
+            read_pages(subscription, &query, &mut notes, |page| {
                 let events: Vec<Value<'_>> =
                     page.member("events").into_iter().flat_map(|list| list.elements()).collect();
                 newest_first.extend(events.iter().rev().map(|event| event.text.to_owned()));
@@ -65,18 +74,18 @@ impl LatestEvents {
             })?;
             newest_first.iter().rev().for_each(|text| self.offer(text, &EventAttributes::read(text)));
         }
-        Ok(cursor)
+        Ok(notes)
     }
 
     /// Returns the sessions that can hold one of the latest events, the most recently active last.
     fn latest_sessions(
         &self,
         subscription: &TailSubscription<'_>,
-        cursor: &mut Option<String>,
+        notes: &mut HistoryNotes,
     ) -> Result<Vec<String>, LinkError> {
         // The list is ordered by all activity, but only the events that match count here, so all of it is read.
         let mut sessions = Vec::new();
-        read_pages(subscription, &format!("limit={PAGE_ITEMS_MAX}"), cursor, |page| {
+        read_pages(subscription, &format!("limit={PAGE_ITEMS_MAX}"), notes, |page| {
             let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
             sessions.extend(entries.filter_map(|entry| {
                 let time = time_of(&EventAttributes::read(entry.member("latest")?.text));
@@ -93,11 +102,11 @@ fn time_of(attrs: &EventAttributes<'_>) -> i64 {
     unix_ms(&attrs.time).unwrap_or(i64::MIN)
 }
 
-/// Passes pages of `/history` to `take` until it returns false. Sets `cursor` to the first page's, unless it is set.
+/// Passes pages of `/history` to `take` until it returns false. Updates `notes` from each page.
 fn read_pages(
     subscription: &TailSubscription<'_>,
     query: &str,
-    cursor: &mut Option<String>,
+    notes: &mut HistoryNotes,
     mut take: impl FnMut(Value<'_>) -> bool,
 ) -> Result<(), LinkError> {
     let mut before = String::new();
@@ -105,7 +114,8 @@ fn read_pages(
         let text = subscription.link.get(&format!("/history?{}&{query}{before}", subscription.query()))?;
         let page = value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
         let word = |name| Some(page.member(name)?.string()?.into_owned());
-        *cursor = cursor.take().or_else(|| word("cursor"));
+        notes.cursor = notes.cursor.take().or_else(|| word("cursor"));
+        notes.is_damaged |= page.member("damaged").is_some_and(|value| value.text == "true");
         match (take(page), word("next")) {
             (true, Some(next)) => before = format!("&before={}", percent_encode(&next)),
             _ => return Ok(()),

@@ -171,7 +171,11 @@ impl TailRun<'_, '_> {
     fn print_latest(&mut self, count: u64, has_cursors: bool) -> Result<(), Box<dyn Error>> {
         let mut latest = LatestEvents::new(count);
         let cursor = if has_cursors {
-            latest.read_history(&self.subscription)?
+            let notes = latest.read_history(&self.subscription)?;
+            if notes.is_damaged {
+                notice("gap: the relay left out events that are damaged on its disk");
+            }
+            notes.cursor
         } else {
             self.follower.skip(self.subscription.replay()?, &mut |text, attrs| latest.offer(text, attrs))?
         };

@@ -39,7 +39,8 @@ function draw() {
   $("first").hidden = !follower.isCurrent || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
   const hint = sessions.byName.size ? "Select a session to load its earlier events." : "";
-  setText($("extent"), isCapped ? "Search to find older events." : (view?.extent ?? hint));
+  const damage = view?.isDamaged ? "Events that are damaged on the relay's disk are missing. " : "";
+  setText($("extent"), damage + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
   setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");
   $("now").hidden = !state.until;
   $("older").hidden = isCapped || !(eventList.hasMore || view?.canLoad);
@@ -193,6 +194,7 @@ const ACTIONS = {
     field("download").disabled = true;
     await state.view?.download();
     field("download").disabled = false;
+    draw();
   },
   logout: signOut,
   more: () => follower.sessions.showMore(),

@@ -23,6 +23,7 @@ class SessionView {
   before;
   /** Whether the relay has evicted the events before the oldest page. */
   isEvicted = false;
+  isDamaged = false;
   isLoading = false;
   /** Why the latest request failed, or "". */
   error = "";
@@ -73,6 +74,7 @@ class SessionView {
         if (this.needsFollower && !this.follower && !state.until) this.follow(page.cursor);
         this.store.prepend(eventsOf(page));
         [this.before, this.isEvicted, this.error] = [page.next, page.evicted, ""];
+        if (page.damaged) this.isDamaged = true;
         this.onLoad();
       } while (isAll && this.canLoad);
     } catch (error) {
@@ -110,6 +112,7 @@ class SessionView {
       while (before !== null) {
         const page = await this.client.history(this.name, { limit: BULK_EVENTS, before });
         pages.unshift(new Blob(page.json.map((line) => `${line}\n`)));
+        if (page.damaged) this.isDamaged = true;
         before = page.next;
       }
     } catch (error) {
