@@ -4,7 +4,6 @@ use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::SystemTime;
 
 use super::{AllMail, snapshot};
 use crate::base::listen_address::ListenAddress;
@@ -12,9 +11,9 @@ use crate::engine::service::CoreId;
 use crate::engine::{Poster, spawn};
 use crate::gateway::OneOf;
 use crate::limits::Limits;
+use crate::ops::clock::now_ms;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
-use crate::protocol::moment::milliseconds;
 use crate::relay::archive::{ArchiveWorker, import};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
@@ -75,8 +74,4 @@ fn import_snapshot(
         snapshot::remove(path)?;
     }
     Ok(())
-}
-
-fn now_ms() -> u64 {
-    milliseconds(SystemTime::now())
 }

@@ -9,7 +9,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
 use super::LOCK;
@@ -78,17 +77,15 @@ fn check_unused(target: &Path) -> Result<(), String> {
 fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     // SQLite would read a relative path that starts with `file:` as a URI.
     let (database, copy) = (path::absolute(database)?, path::absolute(copy)?);
-    if database.ends_with(HISTORY_FILE) {
-        // Opening an emptied database would delete its log.
-        history::is_emptied(&database)?;
-    }
+    // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE;
+    let connection = if database.ends_with(HISTORY_FILE) {
+        history::open_original(&database, flags)?
+    } else {
+        Connection::open_with_flags(&database, flags)?
+    };
     // SQLite accepts an empty file and keeps its mode.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&copy)?;
-    // Closing the last connection deletes the `-shm` file. The history needs that file to start on a full disk.
-    let keeps_files = database.ends_with(HISTORY_FILE) && database.with_extension("db-shm").exists();
-    // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
-    let connection = Connection::open_with_flags(&database, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_files)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
     // Otherwise the copy has stale rows in the unused space of its pages, which an erasure cannot reach.
     connection.pragma_update(None, "secure_delete", true)?;

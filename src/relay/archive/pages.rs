@@ -52,9 +52,8 @@ impl StoredPages<'_> {
 
     /// Reads the next page. Returns `None` if the consumer must resume again, to learn which events it has lost.
     pub(super) fn read(self, parser: &mut Parser, request: PageRequest) -> HistoryResult<Option<Page>> {
-        if let ReplayPhase::History(query) = &request.cursor.phase {
-            let until_ms = query.until_ms.unwrap_or(i64::MAX);
-            let sessions = StoredSessions::new(self.database, &self.shared.owners, self.owner, until_ms);
+        if matches!(request.cursor.phase, ReplayPhase::History(_)) {
+            let sessions = StoredSessions::new(self.database, &self.shared.owners, self.owner);
             let page = history::read_source(&sessions, parser, self.shared, request);
             return sessions.finish().map(|()| Some(page));
         }

@@ -71,16 +71,14 @@ pub(super) struct StoredSessions<'a> {
     database: &'a HistoryDatabase,
     owners: &'a Owners,
     owner: CoreId,
-    /// Lists omit the sessions that began later.
-    until_ms: i64,
     /// The last session that was looked up.
     current: RefCell<Option<StoredSession>>,
     error: RefCell<Option<HistoryError>>,
 }
 
 impl<'a> StoredSessions<'a> {
-    pub(super) fn new(database: &'a HistoryDatabase, owners: &'a Owners, owner: CoreId, until_ms: i64) -> Self {
-        Self { database, owners, owner, until_ms, current: RefCell::default(), error: RefCell::default() }
+    pub(super) fn new(database: &'a HistoryDatabase, owners: &'a Owners, owner: CoreId) -> Self {
+        Self { database, owners, owner, current: RefCell::default(), error: RefCell::default() }
     }
 
     pub(super) fn finish(self) -> HistoryResult<()> {
@@ -101,9 +99,16 @@ impl<'a> StoredSessions<'a> {
 }
 
 impl SessionSource for StoredSessions<'_> {
-    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> (RankedSessions, Option<u64>) {
+    fn ranked(
+        &self,
+        before: u64,
+        until_ms: Option<i64>,
+        count: usize,
+        admits: &mut dyn FnMut(&str) -> bool,
+    ) -> (RankedSessions, Option<u64>) {
         let mut admits = |name: &str| self.owners.owner_of(name) == self.owner && admits(name);
-        self.checked(self.database.latest_sessions(before, self.until_ms, count, &mut admits)).unwrap_or_default()
+        let until_ms = until_ms.unwrap_or(i64::MAX);
+        self.checked(self.database.latest_sessions(before, until_ms, count, &mut admits)).unwrap_or_default()
     }
 
     fn marks(&self, name: &str) -> Option<Marks> {

@@ -54,8 +54,15 @@ impl SourceEvent<'_> {
 /// One owner's sessions, in memory or on disk.
 pub(crate) trait SessionSource {
     /// Returns the rank and name of up to `count` sessions that rank below `before` and that `admits` accepts, highest
-    /// first. If the search ends early because of its cost, also returns the rank that it has reached.
-    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> (RankedSessions, Option<u64>);
+    /// first. If the search ends early because of its cost, also returns the rank that it has reached. The source may
+    /// omit sessions that began after `until_ms`.
+    fn ranked(
+        &self,
+        before: u64,
+        until_ms: Option<i64>,
+        count: usize,
+        admits: &mut dyn FnMut(&str) -> bool,
+    ) -> (RankedSessions, Option<u64>);
 
     /// Returns a session's marks, even if its events are gone.
     fn marks(&self, name: &str) -> Option<Marks>;
@@ -79,7 +86,13 @@ pub(crate) trait SessionSource {
 struct BufferedSessions<'a>(&'a Directory, SessionRanking);
 
 impl SessionSource for BufferedSessions<'_> {
-    fn ranked(&self, before: u64, count: usize, admits: &mut dyn FnMut(&str) -> bool) -> (RankedSessions, Option<u64>) {
+    fn ranked(
+        &self,
+        before: u64,
+        _: Option<i64>,
+        count: usize,
+        admits: &mut dyn FnMut(&str) -> bool,
+    ) -> (RankedSessions, Option<u64>) {
         let next =
             self.0.ranked(self.1 == SessionRanking::Arrival).filter(|(rank, name)| admits(name) && *rank < before);
         (next.take(count).map(|(rank, name)| (rank, Arc::clone(name))).collect(), None)
@@ -265,7 +278,7 @@ impl HistoryReading<'_> {
     /// Queues the next sessions that the filter admits. Returns the rank reached, if the search has ended early.
     fn refill(&mut self, listing: &mut SessionListing) -> Option<u64> {
         let reached;
-        (listing.queue, reached) = self.source.ranked(listing.before, QUEUE_SESSIONS, &mut |name| {
+        (listing.queue, reached) = self.source.ranked(listing.before, self.until_ms, QUEUE_SESSIONS, &mut |name| {
             self.scanned += 1;
             self.filter.admits_session(name)
         });

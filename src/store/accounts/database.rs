@@ -4,7 +4,6 @@
 //! every revocation is logged, so that running relays notice it.
 
 use std::fmt;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use tracing::warn;
 
@@ -16,6 +15,7 @@ use super::question::{AccountAnswer, AccountFault, AccountQuestion, Registration
 use super::rows::{DeviceNote, DeviceRow, Presence};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
+use crate::ops::clock;
 use crate::store::postgres::inspect::{DatabaseFindings, migration_error};
 
 mod commands;
@@ -284,5 +284,5 @@ pub(super) fn needs_migration(schema: i64) -> SqlResult<bool> {
 
 /// Returns the time of day in milliseconds since 1970.
 fn now_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as i64)
+    clock::now_ms().cast_signed()
 }

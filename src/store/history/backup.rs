@@ -1,6 +1,21 @@
-//! Prepares a copy of `history.db` for being restored.
+//! Opens `history.db` for a backup, and prepares the copy for being restored.
 
-use rusqlite::{Connection, OptionalExtension};
+use std::error::Error;
+use std::path::Path;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags, OptionalExtension};
+
+/// Opens the database that is to be copied, in a way that deletes none of its files.
+pub(in crate::store) fn open_original(file: &Path, flags: OpenFlags) -> Result<Connection, Box<dyn Error>> {
+    // Opening an emptied database would delete its log.
+    super::is_emptied(file)?;
+    // Closing the last connection deletes the `-shm` file. The history needs that file to start on a full disk.
+    let keeps_files = file.with_extension("db-shm").exists();
+    let connection = Connection::open_with_flags(file, flags)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_files)?;
+    Ok(connection)
+}
 
 /// Makes every cursor of the original get a gap notice from the copy, which lacks whatever the original stores later.
 pub(in crate::store) fn mark_copy(copy: &Connection) -> rusqlite::Result<()> {

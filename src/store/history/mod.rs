@@ -30,7 +30,7 @@ use rusqlite::{Connection, params};
 
 use super::StoreError;
 use super::directory::{self, DataDirectory};
-pub(super) use backup::mark_copy;
+pub(super) use backup::{mark_copy, open_original};
 pub(crate) use checksum::StoredText;
 use index::UnindexedSession;
 pub(crate) use read::{PlaceOrder, ScannedEvent};
@@ -310,7 +310,7 @@ impl HistoryDatabase {
 }
 
 /// Returns whether a database file exists but is empty. Fails if its log is not empty, which SQLite would delete.
-pub(super) fn is_emptied(file: &Path) -> Result<bool, StoreError> {
+fn is_emptied(file: &Path) -> Result<bool, StoreError> {
     // SQLite also takes a file of one byte for empty.
     let is_empty = file.metadata().is_ok_and(|file| file.len() <= 1);
     if is_empty && file.with_file_name(LOG_FILE).metadata().is_ok_and(|log| log.len() > 0) {
