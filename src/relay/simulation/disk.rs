@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{publish, relays};
-use crate::engine::service::CoreId;
+use crate::engine::service::{Admits, CoreId};
 use crate::limits::Limits;
 use crate::protocol::simulation::machine::{BackgroundThread, Machine};
 use crate::protocol::simulation::random::Random;
@@ -127,4 +127,47 @@ fn clients_that_hang_up_cannot_queue_unlimited_work_for_a_stalled_disk() {
         machine.rest(&mut random);
         assert_eq!(machine.socket(client).unwrap().answers[0].status, 200, "{line}");
     }
+}
+
+#[test]
+fn an_agent_that_falls_behind_while_its_command_is_being_stored_gets_the_command_once() {
+    let (mut random, limits) = (Random(1), Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() });
+    let mut machine = relays(1, &limits, &mut random);
+    let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+    let envelope = r#""aep":"0.1","time":"2026-01-01T00:00:00Z","source":"x","agent":"a","session":"s""#;
+    let event = |seq: usize, bytes: usize| {
+        format!(r#"{{{envelope},"type":"run.started","id":"e{seq}","seq":{seq},"pad":"{}"}}"#, "x".repeat(bytes))
+    };
+    let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},
+                    "capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
+    let subscribe = r#"{"type":"subscribe","id":"all","filter":{},"cursor":"now"}"#;
+    let [agent, sender] = [0, 0].map(|core| machine.connect(core, SimRequest::upgrade("/socket")));
+    machine.socket(agent).unwrap().inbox.extend([hello.into(), event(0, 1).into(), subscribe.into()]);
+    machine.socket(sender).unwrap().inbox.push_back(hello.into());
+    machine.rest(&mut random);
+
+    // Runs the core for a while, and returns the bytes in the agent's write queue.
+    let mut run = |machine: &mut Machine<Relay>| {
+        for _ in 0..200 {
+            machine.cores[0].out.admits = Admits::Everything;
+            machine.turn(0, &mut random);
+        }
+        machine.socket(agent).unwrap().queued
+    };
+    // The agent stops reading. Events may use half of its queue, so the first fits and the second does not.
+    let (first, second) = (event(1, 31 << 10), event(2, 1 << 10));
+    machine.socket(agent).unwrap().window = 0;
+    machine.connect(0, publish(first.clone().into()));
+    assert!(run(&mut machine) > first.len(), "the agent fell behind too early");
+    disk.borrow_mut().stall(u64::MAX);
+    machine.connect(0, publish(second.clone().into()));
+    let queued = run(&mut machine);
+    let command = format!(r#"{{{envelope},"type":"control.cancel","id":"c"}}"#);
+    machine.socket(sender).unwrap().inbox.push_back(command.clone().into());
+    assert!(run(&mut machine) > queued + command.len(), "the command waits for the disk");
+    disk.borrow_mut().stall(0);
+    assert!(run(&mut machine) < queued + second.len(), "the agent did not fall behind");
+    machine.rest(&mut random);
+    let received = String::from_utf8_lossy(&machine.socket(agent).unwrap().received);
+    assert_eq!([first, second, command].map(|text| received.matches(&text).count()), [1, 1, 1]);
 }

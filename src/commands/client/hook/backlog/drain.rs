@@ -163,6 +163,27 @@ mod tests {
     }
 
     #[test]
+    fn a_long_retry_after_is_obeyed_without_holding_the_session_lock() {
+        let TemporaryBacklog(backlog) = &TemporaryBacklog::new();
+        let (delay, mut limited_until) = (Duration::from_secs(3), None);
+        let send = |lock: &SendingLock| -> HookResult<()> {
+            let Some(until) = limited_until else {
+                limited_until = Some(Instant::now() + delay);
+                let refusal = RelayRefusal { retry_after: Some(delay), ..RelayRefusal::read(429, "") };
+                return Err(LinkError::Refused(refusal).into());
+            };
+            assert!(Instant::now() >= until, "the request came before the rate limit ended");
+            Ok(backlog.remove(&backlog.events(&lock.session)?)?)
+        };
+        let is_down = || {
+            assert!(backlog.try_sender("a").unwrap().is_some(), "the session's hooks cannot send");
+            false
+        };
+        backlog.drain(Instant::now(), is_down, send).unwrap();
+        assert!(!backlog.path.exists());
+    }
+
+    #[test]
     fn retries_end_ten_minutes_after_both_the_start_and_the_newest_event() {
         for (running, unchanged, requests) in [(601, 601, "a"), (570, 601, "aba"), (601, 570, "aba")] {
             let backlog = TemporaryBacklog::new();
