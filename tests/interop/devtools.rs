@@ -216,7 +216,9 @@ impl Page {
     #[track_caller]
     pub fn inspect(&mut self, name: &str) {
         let axe = std::env::var_os("AEP_AXE").map(|path| fs::read_to_string(path).expect("AEP_AXE names a script"));
-        if axe.is_none() {
+        if let Some(axe) = &axe {
+            self.evaluate(&format!("{axe};0"));
+        } else {
             crate::support::skip("axe-core", "npm install axe-core, and set AEP_AXE to its axe.min.js");
         }
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("ci");
@@ -232,10 +234,9 @@ impl Page {
                 fs::write(folder.join(format!("{name}-{width}-{scheme}.png")), picture).unwrap();
                 let is_wide = self.evaluate("document.documentElement.scrollWidth > innerWidth");
                 assert_eq!(is_wide, false, "{name} is wider than {width} pixels");
-                if let Some(axe) = &axe {
-                    self.evaluate(&format!("{axe};0"));
+                if axe.is_some() {
                     let found = self.evaluate(
-                        "axe.run().then(({ violations }) => violations
+                        "axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations
                            .filter(({ impact }) => impact === 'serious' || impact === 'critical')
                            .map(({ id, nodes }) => `${id}: ${nodes.map(({ target }) => target)}`))",
                     );

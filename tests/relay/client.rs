@@ -158,7 +158,7 @@ fn through_restarts(restarts: usize, arguments: &[&str]) {
             while !is_over.load(Ordering::Relaxed) {
                 let next = event("steady", accepted.len() as u64).build();
                 while !offer(address, &next) {
-                    thread::yield_now();
+                    thread::park_timeout(std::time::Duration::from_millis(1));
                 }
                 accepted.push(next);
                 thread::park_timeout(std::time::Duration::from_millis(2));

@@ -293,7 +293,12 @@ impl World {
         }
         let revoked = self.accounts.poll();
         self.deliver(revoked);
-        for _ in 0..60 {
+        self.run_idle(60);
+    }
+
+    /// Runs the database and each core `iterations` times, without new input.
+    fn run_idle(&mut self, iterations: usize) {
+        for _ in 0..iterations {
             let messages = self.accounts.step(usize::MAX);
             self.deliver(messages);
             for core in 0..self.machine.cores.len() {
@@ -323,10 +328,12 @@ impl World {
                 let _unseen = self.machine.disconnect(link.at);
             }
         }
+        self.settle();
         for _ in 0..30 {
             self.machine.cores.iter_mut().for_each(|core| core.out.pass(30_000));
-            self.settle();
+            self.run_idle(4);
         }
+        self.settle();
         self.machine.cores.iter().for_each(|core| core.protocol.check_empty());
         for peer in &self.peers {
             assert_eq!(self.accounts.device(peer.id).unwrap().presence, Presence::Offline, "{peer:?}");

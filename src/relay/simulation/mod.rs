@@ -26,6 +26,7 @@ use super::{Relay, Shared};
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::protocol::owners::Owners;
+use crate::protocol::simulation::each_seed;
 use crate::protocol::simulation::machine::Machine;
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
@@ -98,12 +99,15 @@ fn run_in(create: fn(u64, usize) -> World, seed: u64) -> u64 {
     world.machine.trace()
 }
 
+/// Half of the seeds run twice. Without determinism, a failing seed could not be reproduced.
 #[test]
-fn consumers_receive_what_the_protocol_guarantees() {
-    match std::env::var("AEP_SIMULATION_SEED") {
-        Ok(seed) => _ = run(seed.parse().unwrap()),
-        Err(_) => (0..SEEDS).for_each(|seed| _ = run(seed)),
-    }
+fn consumers_receive_what_the_protocol_guarantees_and_a_seed_reproduces_its_run() {
+    each_seed(SEEDS, |seed| {
+        let trace = run(seed);
+        if seed < SEEDS / 2 {
+            assert_eq!(run(seed), trace, "the same seed gave different traffic");
+        }
+    });
 }
 
 /// With a stored history on a slow disk, consumers get what they would if memory evicted nothing.
@@ -113,13 +117,6 @@ fn a_stored_history_makes_up_for_every_eviction() {
         Ok(seed) => _ = run_in(World::stored, seed.parse().unwrap()),
         Err(_) => (0..SEEDS / 10).for_each(|seed| _ = run_in(World::stored, seed)),
     }
-}
-
-/// Without determinism, a failing seed could not be reproduced.
-#[test]
-fn a_seed_reproduces_its_run_byte_for_byte() {
-    let differ: Vec<u64> = (0..SEEDS / 2).filter(|seed| run(*seed) != run(*seed)).collect();
-    assert_eq!(differ, [0_u64; 0]);
 }
 
 /// Input accepted before the drain is delivered and answered, including commands and writes that wait for an eviction
