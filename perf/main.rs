@@ -9,6 +9,9 @@
 
 mod load;
 mod palette;
+#[cfg(test)]
+#[path = "../tests/support/skip.rs"]
+mod skip;
 
 use std::process::ExitCode;
 

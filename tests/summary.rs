@@ -25,5 +25,7 @@ fn main() {
         let suites: Vec<String> = suites.iter().map(|(suite, tests)| format!("{suite} ({})", tests.len())).collect();
         println!("  missing:  {what}\n  suites:   {}\n  to fix:   {remedy}\n", suites.join(", "));
     }
-    println!("Set AEP_INTEROP=require to make such tests fail. As root on Debian, `bash .ci/run` runs them all.\n");
+    println!(
+        "Unless its data is not public, such a test fails with AEP_INTEROP=require, and `bash .ci/run` runs it.\n"
+    );
 }

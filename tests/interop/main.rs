@@ -42,6 +42,7 @@ mod proxies;
 mod python;
 mod reference;
 mod schemas;
+mod test_data;
 mod tls;
 mod tool;
 mod watch;

@@ -14,8 +14,6 @@ mod questions;
 #[cfg(feature = "client")]
 mod recordings;
 
-use std::path::{Path, PathBuf};
-
 use serde_json::Value;
 
 use crate::chromium::Chromium;
@@ -41,12 +39,6 @@ impl Run {
         let time = self.times[seq as usize].as_str().unwrap();
         event("s1", seq).kind(kind).text("time", time).text("run", "r1").data(data)
     }
-}
-
-/// Returns the directory with the recorded hooks and traces.
-fn shared_data() -> PathBuf {
-    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data");
-    std::env::var_os("AEP_TEST_SHARED").map_or_else(default, PathBuf::from)
 }
 
 /// Waits until exactly `count` elements match the selector.

@@ -3,7 +3,6 @@
 mod gzip;
 
 use std::io::Write;
-use std::path::PathBuf;
 
 use flate2::write::GzDecoder;
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress};
@@ -128,12 +127,7 @@ fn noisy(seq: u64, len: usize) -> EventBuilder {
 
 /// Returns the events of the trace of real sessions, with the sessions interleaved.
 fn trace() -> Option<Vec<String>> {
-    let beside = || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../shared/data");
-    let directory = std::env::var_os("AEP_TEST_SHARED").map_or_else(beside, PathBuf::from);
-    let Ok(text) = std::fs::read_to_string(directory.join("traces/metadata.jsonl")) else {
-        skip("traces/metadata.jsonl", "set AEP_TEST_SHARED to the directory that contains it");
-        return None;
-    };
+    let text = shared_file("traces/metadata.jsonl")?;
     let mut counts = std::collections::HashMap::<String, usize>::new();
     let mut rank = |line: &str| {
         let session = serde_json::from_str::<Value>(line).unwrap()["session"].to_string();

@@ -2,12 +2,37 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+/// The path endings of the data files that no public repository has.
+const UNPUBLISHED: [&str; 3] = ["-recorded.jsonl", "traces/metadata.jsonl", "sessions/types.json"];
 
 /// Reports that the current test needs `what`, which `remedy` provides. Fails the test if `AEP_INTEROP=require`.
 #[track_caller]
 pub fn skip(what: &str, remedy: &str) {
     assert_ne!(std::env::var("AEP_INTEROP").as_deref(), Ok("require"), "this test needs {what}: {remedy}");
+    record(what, remedy);
+}
+
+/// Reads a file below `AEP_TEST_SHARED`, or skips the current test. `AEP_INTEROP=require` does not demand an unpublished
+/// file if that directory is absent or comes from `.ci/fetch-test-data`.
+#[track_caller]
+pub fn shared_file(path: &str) -> Option<String> {
+    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data");
+    let directory = std::env::var_os("AEP_TEST_SHARED").map_or_else(default, PathBuf::from);
+    if let Ok(text) = std::fs::read_to_string(directory.join(path)) {
+        return Some(text);
+    }
+    let has_full_data = directory.exists() && !directory.join("PUBLIC_ONLY").exists();
+    if !has_full_data && UNPUBLISHED.iter().any(|ending| path.ends_with(ending)) {
+        record(&format!("{path}, which is not public"), "if you have the full test data, set AEP_TEST_SHARED");
+    } else {
+        skip(path, "set AEP_TEST_SHARED; see docs/contributing.md");
+    }
+    None
+}
+
+fn record(what: &str, remedy: &str) {
     let suite = module_path!().split("::").next().unwrap().replace("aep_relay", "unit tests");
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");

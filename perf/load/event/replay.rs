@@ -343,12 +343,7 @@ mod tests {
 
     #[test]
     fn more_sessions_and_laps_do_not_make_a_real_trace_more_compressible() {
-        let shared = std::env::var("AEP_TEST_SHARED");
-        let shared = shared.unwrap_or_else(|_| concat!(env!("CARGO_MANIFEST_DIR"), "/../shared/data").to_owned());
-        let Ok(text) = std::fs::read_to_string(format!("{shared}/traces/metadata.jsonl")) else {
-            assert!(std::env::var("AEP_INTEROP").as_deref() != Ok("require"), "{shared} has no trace");
-            return;
-        };
+        let Some(text) = crate::skip::shared_file("traces/metadata.jsonl") else { return };
         // The file lists 20 sessions of 200 events, one after another.
         let lines: Vec<&str> = text.lines().collect();
         let sample = |sessions: usize, rounds: usize| -> Vec<&str> {

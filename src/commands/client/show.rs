@@ -241,8 +241,7 @@ mod tests {
             })
         }
         let Some(directory) = std::env::var_os("AEP_TEST_SCHEMAS") else {
-            assert!(std::env::var("AEP_INTEROP").as_deref() != Ok("require"), "AEP_TEST_SCHEMAS is not set");
-            return writeln!(io::stderr(), "skipped: no AEP_TEST_SCHEMAS").unwrap();
+            return crate::skip::skip("the AEP schemas", "set AEP_TEST_SCHEMAS; see docs/contributing.md");
         };
         let read = |entry: io::Result<std::fs::DirEntry>| std::fs::read_to_string(entry.unwrap().path()).ok();
         let schemas: Vec<String> = std::fs::read_dir(directory).unwrap().filter_map(read).collect();

@@ -277,7 +277,7 @@ fn data(name: &str) -> Option<String> {
 
 #[test]
 fn the_standard_types_are_those_of_the_registry() {
-    let Some(registry) = data("types.json") else { return };
+    let Some(registry) = crate::skip::shared_file("sessions/types.json") else { return };
     let registry: serde_json::Value = serde_json::from_str(&registry).unwrap();
     let listed: Vec<&str> = registry["types"].as_array().unwrap().iter().map(|kind| kind.as_str().unwrap()).collect();
     assert_eq!(types::STANDARD, *listed);

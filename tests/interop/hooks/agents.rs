@@ -1,11 +1,11 @@
 //! Qwen Code and Gemini CLI: their mapping fixtures, recorded payloads and settings.
 
-use super::mapping::{payload, shared_file};
+use super::mapping::payload;
 use super::*;
 
 /// Checks each case of an agent's fixtures in a session of its own. `corrections` replace the expected events.
 fn check_fixtures(agent: &'static str, count: usize, corrections: &Value) {
-    let Some(fixtures) = shared_file(&format!("{agent}.json")) else { return };
+    let Some(fixtures) = shared_file(&format!("agent-hooks/{agent}.json")) else { return };
     let mut fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     fixtures["hooks"]["fallback"] = fixtures["fallback"].take();
     let cases = fixtures["hooks"].as_object().unwrap();
@@ -52,7 +52,7 @@ fn the_gemini_cli_fixtures_pass_except_where_the_recording_contradicts_them() {
 /// Replays an agent's recording, and returns the events of each session in turn.
 fn replay(agent: &'static str) -> Option<Vec<Value>> {
     let setup = Setup::new(agent);
-    for line in shared_file(&format!("{agent}-recorded.jsonl"))?.lines() {
+    for line in shared_file(&format!("agent-hooks/{agent}-recorded.jsonl"))?.lines() {
         assert_eq!(Hook::start(&mut setup.command(&["--wait=1ms", "--capture=redacted"]), line).finish()[0], "");
     }
     setup.assert_schemas();

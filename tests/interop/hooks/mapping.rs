@@ -1,19 +1,6 @@
 //! The events that hooks become, and what they reveal.
 
-use std::path::Path;
-
 use super::*;
-
-/// Reads a file of hook payloads from the shared test data.
-pub(super) fn shared_file(name: &str) -> Option<String> {
-    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data");
-    let directory = std::env::var_os("AEP_TEST_SHARED").map_or_else(default, PathBuf::from);
-    let text = fs::read_to_string(directory.join("agent-hooks").join(name)).ok();
-    if text.is_none() {
-        skip("the agents' hook fixtures", "set AEP_TEST_SHARED to a directory that has agent-hooks/");
-    }
-    text
-}
 
 /// Returns an event's payload without the member that depends on the time.
 pub(super) fn payload(event: &Value) -> Value {
@@ -24,7 +11,7 @@ pub(super) fn payload(event: &Value) -> Value {
 
 #[test]
 fn the_codex_fixtures_pass() {
-    let Some(fixtures) = shared_file("codex.json") else { return };
+    let Some(fixtures) = shared_file("agent-hooks/codex.json") else { return };
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let cases: Vec<&Value> = fixtures["hooks"].as_object().unwrap().values().chain([&fixtures["fallback"]]).collect();
     assert_eq!(cases.len(), 11);
@@ -48,12 +35,12 @@ fn the_codex_fixtures_pass() {
 
 #[test]
 fn the_claude_code_fixtures_pass() {
-    let Some(fixtures) = shared_file("claude-code.json") else { return };
+    let Some(fixtures) = shared_file("agent-hooks/claude-code.json") else { return };
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let (questions, elicitation) = (&fixtures["ask_user_question"], &fixtures["elicitation"]);
     let asks = hook("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));
     // The order of a schema's properties is the order of the form, and `Value` would sort them.
-    let text = shared_file("claude-code.json").unwrap();
+    let text = shared_file("agent-hooks/claude-code.json").unwrap();
     let members = &text[text.rfind("\"message\"").unwrap()..text.rfind("\"expected_data\"").unwrap()];
     let elicits =
         format!(r#"{{"hook_event_name":"Elicitation","session_id":"s",{}"#, members.trim_end().trim_end_matches(','));
@@ -70,7 +57,7 @@ fn the_claude_code_fixtures_pass() {
 
 #[test]
 fn payloads_recorded_from_codex_become_linked_events() {
-    let Some(recorded) = shared_file("codex-recorded.jsonl") else { return };
+    let Some(recorded) = shared_file("agent-hooks/codex-recorded.jsonl") else { return };
     let setup = Setup::new("codex");
     for line in recorded.lines() {
         assert_eq!(Hook::start(&mut setup.command(&["--wait=1ms", "--capture=full"]), line).finish()[0], "");

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{shared_data, wait_for_count};
+use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -202,9 +202,7 @@ fn a_new_question_raises_a_notification_once_they_are_turned_on() {
 #[test]
 fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
     let Some(program) = Chromium::find() else { return };
-    let Ok(trace) = fs::read_to_string(shared_data().join("traces/metadata.jsonl")) else {
-        return skip("traces/metadata.jsonl", "set AEP_TEST_SHARED; see docs/contributing.md");
-    };
+    let Some(trace) = shared_file("traces/metadata.jsonl") else { return };
     let relay = Relay::plain();
     let lines: Vec<&str> = trace.lines().collect();
     lines.chunks(1000).for_each(|batch| relay.publish(batch));

@@ -1,13 +1,12 @@
 //! The state that the watch page shows after each hook in the recordings of real agents.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::Write;
 use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use super::{shared_data, wait_for_count};
+use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::hooks::{Home, PATIENT, TOKEN};
@@ -46,9 +45,7 @@ fn the_state_is_right_after_every_recorded_hook() {
     let mut expected = BTreeMap::new();
     let mut total = 0;
     for (agent, name, states) in RECORDINGS {
-        let Ok(lines) = fs::read_to_string(shared_data().join(format!("agent-hooks/{name}-recorded.jsonl"))) else {
-            return skip("the recorded hooks", "set AEP_TEST_SHARED; see docs/contributing.md");
-        };
+        let Some(lines) = shared_file(&format!("agent-hooks/{name}-recorded.jsonl")) else { return };
         let states = states.replace(' ', "");
         assert_eq!(lines.lines().count(), states.len(), "{name}");
         for ((payload, state), number) in lines.lines().zip(states.chars()).zip(1..) {

@@ -1,0 +1,160 @@
+//! `.ci/fetch-test-data` against a local Git repository, and how tests treat the data that it cannot fetch.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::support::program::{expect_success, find_or_skip};
+use crate::support::{scratch_directory, shared_file};
+
+/// Each copied file's path in its repository, and in the fetched directory.
+const FILES: &[(&str, &str)] = &[
+    ("conformance/fixtures/golden/golden.jsonl", "aep/golden.jsonl"),
+    ("conformance/fixtures/attr-match/cases.json", "aep/attr-match.json"),
+    ("conformance/fixtures/downlevel/cases.json", "aep/downlevel.json"),
+    ("conformance/fixtures/invalid/cases.json", "aep/invalid.json"),
+    ("conformance/fixtures/mappings/claude-code.json", "agent-hooks/claude-code.json"),
+    ("conformance/fixtures/mappings/codex.json", "agent-hooks/codex.json"),
+    ("conformance/fixtures/mappings/gemini-cli.json", "agent-hooks/gemini-cli.json"),
+    ("conformance/fixtures/mappings/qwen-code.json", "agent-hooks/qwen-code.json"),
+    ("schemas/aep-event.schema.json", "aep-schemas/aep-event.schema.json"),
+    ("schemas/types/agent.idle.schema.json", "aep-schemas/agent.idle.schema.json"),
+    ("conformance/manifest.json", "sessions/manifest.json"),
+    ("conformance/fixtures/delivery.ndjson", "sessions/delivery.ndjson"),
+];
+
+/// A directory with a Git repository in `origin`, from which the script fetches into `data`.
+struct Workspace(PathBuf);
+
+impl Workspace {
+    fn new() -> Option<Self> {
+        find_or_skip("git").and(find_or_skip("jq"))?;
+        let workspace = Self(scratch_directory("test data"));
+        fs::create_dir(workspace.0.join("origin")).unwrap();
+        workspace.git(&["init"]);
+        Some(workspace)
+    }
+
+    fn git(&self, arguments: &[&str]) -> String {
+        let mut git = Command::new("git");
+        git.current_dir(self.0.join("origin")).env("GIT_CONFIG_GLOBAL", "/dev/null");
+        expect_success(git.args(["-c", "user.name=test", "-c", "user.email="]).args(arguments)).trim().to_owned()
+    }
+
+    fn write(&self, path: &str, content: &Value) {
+        let path = self.0.join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, format!("{content}\n")).unwrap();
+    }
+
+    fn read(&self, path: &str) -> Value {
+        serde_json::from_slice(&fs::read(self.0.join("data").join(path)).unwrap()).unwrap()
+    }
+
+    /// Commits a version of every file, and returns the commit's hash.
+    fn commit(&self, version: u32) -> String {
+        for (path, _) in FILES {
+            self.write(&format!("origin/{path}"), &json!({"path": path, "version": version}));
+        }
+        self.git(&["add", "."]);
+        self.git(&["commit", "--message=Update"]);
+        self.git(&["rev-parse", "HEAD"])
+    }
+
+    /// Runs the script with these revisions. If it fails, returns its standard error.
+    fn fetch(&self, activity: &str, sessions: &str) -> Result<(), String> {
+        let url = format!("file://{}/origin", self.0.display()).replace(' ', "%20");
+        fs::write(self.0.join("pins"), format!("activity {url} {activity}\nsessions {url} {sessions}\n")).unwrap();
+        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/fetch-test-data"));
+        let output = script.args([self.0.join("data"), self.0.join("pins")]).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+    }
+
+    #[track_caller]
+    fn assert_version(&self, version: u32) {
+        for (path, fetched) in FILES {
+            assert_eq!(self.read(fetched), json!({"path": path, "version": version}));
+        }
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+#[test]
+fn the_pinned_commits_are_fetched_only_when_the_pins_change() {
+    let Some(workspace) = Workspace::new() else { return };
+    let [first, second, _] = [1, 2, 3].map(|version| workspace.commit(version));
+    workspace.fetch(&first, &format!("{second}^")).unwrap();
+    workspace.assert_version(1);
+    workspace.fetch(&second, &second).unwrap();
+    fs::remove_dir_all(workspace.0.join("origin")).unwrap();
+    workspace.fetch(&second, &second).unwrap();
+    workspace.assert_version(2);
+}
+
+#[test]
+fn capture_levels_are_derived_from_the_schemas() {
+    let Some(workspace) = Workspace::new() else { return };
+    let level = |level| json!({"x-aep-capture": level});
+    let properties = json!({
+        "name": level("metadata"),
+        "notes": {"x-aep-capture": "metadata", "items": {"properties": {"text": level("redacted")}}},
+        "input": {"x-aep-capture": "full", "properties": {"inner": level("full")}},
+    });
+    workspace.write("origin/schemas/types/note.added.schema.json", &json!({"properties": properties}));
+    let commit = workspace.commit(1);
+    workspace.fetch(&commit, &commit).unwrap();
+    let expected = json!({"agent.idle": {}, "note.added": {"notes[].text": "redacted", "input": "full"}});
+    assert_eq!(workspace.read("aep/capture-levels.json")["types"], expected);
+}
+
+#[test]
+fn a_failed_fetch_keeps_the_previous_data() {
+    let Some(workspace) = Workspace::new() else { return };
+    let [first, second] = [1, 2].map(|version| workspace.commit(version));
+    workspace.fetch(&first, &first).unwrap();
+    assert!(workspace.fetch(&second, &"1".repeat(40)).unwrap_err().contains("cannot fetch 1111"));
+    workspace.git(&["rm", "conformance/manifest.json"]);
+    workspace.git(&["commit", "--message=Remove"]);
+    assert!(workspace.fetch(&second, &workspace.git(&["rev-parse", "HEAD"])).unwrap_err().contains("manifest.json"));
+    workspace.assert_version(1);
+}
+
+#[test]
+fn a_directory_that_the_script_did_not_create_is_not_replaced() {
+    let Some(workspace) = Workspace::new() else { return };
+    let commit = workspace.commit(1);
+    workspace.write("data/notes.json", &json!("kept"));
+    assert!(workspace.fetch(&commit, &commit).unwrap_err().contains("was not created by this script"));
+    assert_eq!(workspace.read("notes.json"), "kept");
+}
+
+#[test]
+#[ignore = "a subprocess of the next test"]
+fn read_missing_file() {
+    assert_eq!(shared_file(&std::env::var("TEST_FILE").unwrap()), None);
+}
+
+#[test]
+fn ci_skips_only_unpublished_files_and_only_without_the_full_data() {
+    let Some(workspace) = Workspace::new() else { return };
+    let commit = workspace.commit(1);
+    workspace.fetch(&commit, &commit).unwrap();
+    let is_skipped = |directory: &Path, file: &str| {
+        let mut test = Command::new(std::env::current_exe().unwrap());
+        test.args(["--ignored", "--exact", "test_data::read_missing_file"]).env("AEP_INTEROP", "require");
+        let output = test.env("AEP_TEST_SHARED", directory).env("TEST_FILE", file).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("SKIPPED"), output.status.success());
+        output.status.success()
+    };
+    for (directory, expected) in [("data", true), ("absent", true), ("origin", false)] {
+        assert_eq!(is_skipped(&workspace.0.join(directory), "traces/metadata.jsonl"), expected, "{directory}");
+        assert!(!is_skipped(&workspace.0.join(directory), "agent-hooks/other.json"), "{directory}");
+    }
+}
