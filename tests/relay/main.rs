@@ -46,6 +46,7 @@ mod operator;
 mod page;
 mod readme;
 mod receiving;
+mod released_api;
 mod reload;
 mod restart;
 mod restored_claims;

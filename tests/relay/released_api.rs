@@ -1,0 +1,26 @@
+//! Compile-time checks of what `.ci/compatibility` cannot see: the parameter and return types of the embedding API, and
+//! the one item that is always hidden from the documentation. All were released in 282b774. Only add to this file.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+#[expect(unused_imports, reason = "`benches/buffer.rs` calls its methods")]
+use aep_relay::relay::Directory;
+use aep_relay::{Server, ServerAddress, ServerBuilder, ServerError};
+
+const _: fn() -> ServerBuilder = Server::builder;
+const _: fn(&Server) -> &ServerAddress = Server::address;
+const _: fn(&Server) -> Option<&ServerAddress> = Server::admin_address;
+const _: fn(Server) -> Result<(), ServerError> = Server::shutdown;
+const _: fn(ServerBuilder) -> Result<Server, ServerError> = ServerBuilder::start;
+const _: fn(&ServerAddress) -> Option<SocketAddr> = ServerAddress::socket_addr;
+const _: fn(&ServerAddress) -> Option<&Path> = ServerAddress::path;
+
+#[expect(dead_code, reason = "it only has to compile")]
+fn setters_take_any_string<Key: Into<String>, Text: Into<String>>() {
+    let _: fn(ServerBuilder, Key, Text) -> ServerBuilder = ServerBuilder::set;
+    let _: fn(ServerBuilder, Text) -> ServerBuilder = ServerBuilder::token;
+    let _: fn(ServerBuilder, Text) -> ServerBuilder = ServerBuilder::admin_token;
+    let _: fn(ServerBuilder, Text) -> ServerBuilder = ServerBuilder::database_url;
+    let _: fn(ServerBuilder, Text) -> ServerBuilder = ServerBuilder::session_database_url;
+}
