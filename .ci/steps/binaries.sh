@@ -1,0 +1,82 @@
+# shellcheck shell=bash
+# The steps of .ci/run that check the optimised binary, the static binary and the files that ship with them.
+
+musl=$(uname -m)-unknown-linux-musl
+
+build_release() {
+    cargo build --release --locked --quiet --bin aep-relay
+}
+
+# Whether admission or delivery has come to cost more instructions than perf/results/instructions.json allows.
+instruction_counts() {
+    timeout 1200 perf/instructions
+}
+
+# Checks the generated deployment files with the programs that read them.
+deployment_files() {
+    local files=$PWD/target/ci/deployment kind
+    rm -rf "$files"
+    mkdir -p "$files/checks"
+    for kind in systemd alerts nginx haproxy; do
+        "target/$musl/debug/aep-relay" generate "$kind" --output "$files" >/dev/null
+    done
+    promtool check rules "$files/alerts.yaml"
+    promtool test rules src/kit/alerts_test.yaml
+    proxies "$files" "$files/checks"
+}
+
+# proxies KIT CHECKS: whether nginx and HAProxy take the configurations as they are, but for certificates and logs.
+proxies() {
+    local kit=$1 checks=$2
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=relay.example \
+        -keyout "$checks/relay.example.key" -out "$checks/relay.example.pem" 2>/dev/null
+    sed -i -E "s#/(etc/ssl/certs|etc/ssl/private|var/log/nginx)/#$checks/#" "$kit/nginx.conf"
+    echo "pid $checks/nginx.pid; events {} http { include $kit/nginx.conf; }" >"$checks/nginx.conf"
+    nginx -t -q -c "$checks/nginx.conf"
+    cat "$checks"/relay.example.{pem,key} >"$checks/both.pem"
+    sed -i "s#/etc/haproxy/relay.example.pem#$checks/both.pem#" "$kit/haproxy.cfg"
+    printf 'global\n    log stderr format raw local0\n' >"$checks/global.cfg"
+    haproxy -c -q -f "$checks/global.cfg" -f "$kit/haproxy.cfg"
+}
+
+# Builds the musl binary without optimisation, because only its behaviour is tested. As in a release, it has no symbols
+# or debug assertions, and aborts on a panic.
+build_static() {
+    rustup target add "$musl"
+    CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false CARGO_PROFILE_DEV_PANIC=abort \
+        cargo rustc --locked --quiet --bin aep-relay --target "$musl" -- -C strip=symbols
+}
+
+# Runs the wire protocol suites against the musl binary, then runs the binary in the container image.
+static_binary() {
+    local relay=target/$musl/debug/aep-relay image=target/ci/image container
+    AEP_TEST_RELAY=$PWD/$relay cargo test --all-features --test relay -- http:: sse:: websocket:: cores:: sockets::
+    AEP_TEST_RELAY=$PWD/$relay cargo test --all-features --test backpressure -- bursts::
+
+    # The last stage of the Containerfile, which needs no other image.
+    export STORAGE_DRIVER=vfs BUILDAH_ISOLATION=chroot
+    rm -rf "$image"
+    mkdir -p "$image/image/data"
+    cp "$relay" "$image/image/"
+    sed -n '/^FROM scratch/,$p' src/kit/Containerfile | sed 's#--from=build \(.*\) /image#\1 image#' >"$image/Containerfile"
+    buildah build --quiet --tag aep-relay "$image"
+    container=$(buildah from aep-relay)
+    buildah run "$container" -- /aep-relay --version
+    buildah rm "$container" >/dev/null
+}
+
+# Packs and checks a release of the unoptimised static binary.
+packaging() {
+    .ci/package dev target/ci/dist "$(uname -m)"
+    .ci/check-release target/ci/dist
+}
+
+# Checks that plain `cargo deb` packs the glibc binary. It uses the files that `packaging` generated, except the licences.
+glibc_package() {
+    local package=target/ci/glibc.deb root=target/ci/glibc
+    rm -rf "$root" target/kit/licenses
+    cargo deb --no-build --strip --fast --quiet --output "$package"
+    lintian --allow-root --fail-on error,warning --suppress-tags initial-upload-closes-no-bugs "$package"
+    dpkg-deb --extract "$package" "$root"
+    "$root/usr/bin/aep-relay" --version
+}

@@ -1,0 +1,53 @@
+# shellcheck shell=bash
+# The steps of .ci/run that check the sources without running them.
+
+format() {
+    cargo fmt --all --check
+    cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
+}
+
+# Scripts that predate these checks are exempt: see ruff.toml.
+lint_scripts() {
+    "$AEP_PYTHON" -m ruff check --no-cache
+    "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/*.py docs/examples/*.py
+    local modules=$PWD/target/ci/axe/node_modules
+    NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs src/gateway/page perf/peers
+    "$modules/.bin/tsc" -p src/gateway/page
+    "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
+        --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs
+    NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs tests/auth/provider.mjs \
+        tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs
+    # The script is checked beside the packages that it imports.
+    cp tests/auth/provider.mjs target/ci/oidc/
+    (cd target/ci/oidc && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
+        --target esnext provider.mjs)
+}
+
+lint_ci() {
+    actionlint
+    grep -rlE '^#(!/usr/bin/env | shellcheck shell=)bash' .ci tests/reference | xargs shellcheck --external-sources
+}
+
+dependencies() {
+    cargo deny --locked check licenses sources
+    if [ "$CI_OFFLINE" = 1 ]; then
+        skipped "security advisories, because their database is on GitHub (set CI_OFFLINE=0)"
+    else
+        cargo deny --locked check advisories
+    fi
+}
+
+lint() {
+    cargo clippy --locked --no-default-features -- -D warnings
+    # This covers the default features too, because the other features add no code to the relay.
+    cargo clippy --all-targets --locked --all-features -- -D warnings
+    .ci/fuzz lint
+}
+
+macos() {
+    timeout 1200 .ci/platforms macos
+}
+
+compatibility() {
+    timeout 2400 .ci/compatibility
+}
