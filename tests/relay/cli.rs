@@ -60,7 +60,8 @@ fn help_goes_to_standard_output_and_names_every_setting() {
 
 #[test]
 fn version_goes_to_standard_output() {
-    let output = run(&["--version"], &[]);
+    // `AEP_TEST_RELAY` may have been built for another target.
+    let output = Command::new(env!("CARGO_BIN_EXE_aep-relay")).arg("--version").output().unwrap();
     assert_eq!(output.status.code(), Some(0));
     let said = String::from_utf8(output.stdout).unwrap();
     let build =
