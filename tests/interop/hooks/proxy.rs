@@ -53,7 +53,10 @@ fn serve(mut client: TcpStream, relay: SocketAddr, rule: &dyn Fn(&str) -> Option
     reader.by_ref().take(length.unwrap_or(0)).read_to_string(&mut request)?;
     let mut server = match rule(&request).map_or_else(|| TcpStream::connect(relay).map_err(|_| 404), Err) {
         Ok(server) => server,
-        Err(status) => return write!(client, "HTTP/1.1 {status} No\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"),
+        Err(status) => {
+            let retry = if status == 429 { "Retry-After: 3\r\n" } else { "" };
+            return write!(client, "HTTP/1.1 {status} No\r\n{retry}Content-Length: 0\r\nConnection: close\r\n\r\n");
+        }
     };
     if !head.contains("upgrade: websocket") {
         request = request.replacen("\r\n", "\r\nConnection: close\r\n", 1);

@@ -107,6 +107,32 @@ fn a_rate_limit_does_not_keep_the_backlog_from_passing_a_forbidden_event() {
 }
 
 #[test]
+fn the_backlog_passes_a_forbidden_event_although_each_refused_batch_causes_a_long_retry_after() {
+    let (setup, health_checks) = (Setup::new("codex"), Arc::new(AtomicU32::new(0)));
+    let (shared, refused_events) = (Arc::clone(&health_checks), AtomicU32::new(0));
+    let proxy = Proxy::start(&setup, move |request| {
+        if request.starts_with("GET /healthz") {
+            shared.fetch_add(1, Ordering::Relaxed);
+            None
+        } else if refused_events.swap(0, Ordering::Relaxed) > 1 {
+            Some(429)
+        } else if request.contains("run.finished") {
+            refused_events.store(request.matches(r#""seq":"#).count() as u32, Ordering::Relaxed);
+            Some(403)
+        } else {
+            None
+        }
+    });
+    let mut refused = setup.command(&[&proxy.flag]);
+    Hook::start(refused.env("AEP_TOKEN", "wrong"), &call(0).to_string()).expect_no_decision(KEPT);
+    setup.start(&hook("Stop", json!({})), &[&proxy.flag]).expect_no_decision("429");
+    setup.wait_for_empty_backlog();
+    assert_eq!(setup.types(), ["tool.requested", "error.raised"]);
+    // The background process checks the relay's health only after a pause in which it holds no session's lock.
+    assert!(health_checks.load(Ordering::Relaxed) > 0, "the session was locked during the delay");
+}
+
+#[test]
 fn a_background_process_sends_a_question_after_a_proxy_has_answered_404() {
     let (setup, posts) = (Setup::new("codex"), AtomicU32::new(0));
     // The first request is the hook's, and the second is the background process's.

@@ -3,6 +3,7 @@
 //! A hook sends only its own session, so no session waits for another. A background process sends what is left.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ use crate::wire::json::{ObjectWriter, value_at};
 const FIRST_BATCH_BYTES: usize = 16 << 10;
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// The longest that the background process waits for a rate limit while it holds a session's lock. For a longer delay,
-/// it releases the lock and starts the session again.
+/// it releases the lock and continues later.
 const RATE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct BacklogDelivery<'a> {
@@ -56,7 +57,9 @@ impl BacklogDelivery<'_> {
             Err(LinkError::Refused(refusal)) => refusal.is_temporary(),
         };
         let timeout = DEFAULT_TIMEOUT.max(self.command.timeout);
-        // Refused events count towards a rate limit too. Starting again after each 429 would never get past one.
+        // Refused events count towards a rate limit too. Starting again after each 429 would never get past one, so a
+        // short delay is waited out, and a session keeps its batch size across a long one.
+        let mut batch_sizes = HashMap::new();
         let post = |body: &str| match self.post(body, timeout) {
             Err(LinkError::Refused(RelayRefusal { status: 429, retry_after: Some(delay), .. }))
                 if delay <= RATE_DELAY_MAX =>
@@ -67,7 +70,10 @@ impl BacklogDelivery<'_> {
             result => result,
         };
         self.backlog.drain(Instant::now(), is_down, |lock| {
-            self.send_with(lock, &self.backlog.events(&lock.session)?, &post).map(drop)
+            let bytes_max = batch_sizes.entry(lock.session.clone()).or_insert(FIRST_BATCH_BYTES);
+            // A size that had grown may be why the last attempt timed out.
+            *bytes_max = FIRST_BATCH_BYTES.min(*bytes_max);
+            self.send_with(lock, &self.backlog.events(&lock.session)?, bytes_max, &post).map(drop)
         })
     }
 
@@ -75,21 +81,27 @@ impl BacklogDelivery<'_> {
     /// response. An event that will never be accepted is dropped, so that it cannot block the others. Returns whether
     /// that has added a report to the backlog.
     pub(super) fn send(&self, lock: &SendingLock, events: &[String], timeout: Duration) -> HookResult<bool> {
-        self.send_with(lock, events, &|body| self.post(body, timeout))
+        let mut bytes_max = FIRST_BATCH_BYTES;
+        self.send_with(lock, events, &mut bytes_max, &|body| self.post(body, timeout))
     }
 
     fn post(&self, body: &str, timeout: Duration) -> Result<String, LinkError> {
         self.link.publish_within(body.as_bytes(), "application/x-ndjson", timeout)
     }
 
-    fn send_with(&self, lock: &SendingLock, mut events: &[String], post: &PostEvents<'_>) -> HookResult<bool> {
-        let mut bytes_max = FIRST_BATCH_BYTES;
+    fn send_with(
+        &self,
+        lock: &SendingLock,
+        mut events: &[String],
+        bytes_max: &mut usize,
+        post: &PostEvents<'_>,
+    ) -> HookResult<bool> {
         let (mut is_session_allowed, mut has_reported) = (false, false);
         while let Some(newest) = events.last() {
             let mut bytes = 0;
             let fitting = events.iter().take_while(|event| {
                 bytes += event.len() + 1;
-                bytes <= bytes_max
+                bytes <= *bytes_max
             });
             let (batch, rest) = events.split_at(fitting.count().max(1));
             let lines = batch.iter().enumerate().map(|(index, event)| {
@@ -102,6 +114,9 @@ impl BacklogDelivery<'_> {
                 Err(error) => return Err(error.into()),
             };
             if let Some(refusal) = refusal {
+                if batch.len() > 1 {
+                    *bytes_max = body.len().min(*bytes_max) / 2;
+                }
                 // A wrong token or a proxy's setting refuses every event, and the user can correct that. A narrow
                 // grant or a firewall's rule refuses only some.
                 if !is_about_events(&refusal) && !is_session_allowed {
@@ -114,12 +129,11 @@ impl BacklogDelivery<'_> {
                     continue;
                 }
                 if batch.len() > 1 {
-                    bytes_max = body.len().min(bytes_max) / 2;
                     continue;
                 }
                 has_reported |= self.report_drop(&lock.session, &body, &refusal)?;
             } else {
-                bytes_max = (bytes_max * 2).min(BATCH_BYTES_MAX);
+                *bytes_max = (*bytes_max * 2).min(BATCH_BYTES_MAX);
             }
             self.backlog.remove(batch)?;
             events = rest;
