@@ -52,16 +52,19 @@ impl Assembly {
         loop {
             let inflater = self.inflater.get_or_insert_with(|| AssertUnwindSafe(Box::new(Decompress::new(false))));
             let (read, written) = (inflater.total_in(), inflater.total_out());
-            let status = inflater.decompress(piece, &mut buffer, FlushDecompress::None).map_err(|_| CORRUPT)?;
+            let status = inflater.decompress(piece, &mut buffer, FlushDecompress::None).map_err(|_| CORRUPT);
             let (read, written) = ((inflater.total_in() - read) as usize, (inflater.total_out() - written) as usize);
-            if status == Status::StreamEnd {
+            if status == Ok(Status::StreamEnd) {
                 // More blocks may follow one that is marked as the last (RFC 7692 §7.2.3.4).
                 inflater.reset(false);
             }
-            if self.bytes.len() + written > bytes_max {
+            // The earliest error in the message counts, however much of it was inflated at once.
+            let fitting = written.min(bytes_max.saturating_sub(self.bytes.len()));
+            self.push(&buffer[..fitting], bytes_max)?;
+            if fitting < written {
                 return Ok(false);
             }
-            self.push(&buffer[..written], bytes_max)?;
+            let status = status?;
             piece = &piece[read..];
             if piece.is_empty() && written < buffer.len() {
                 return Ok(true);
@@ -158,6 +161,20 @@ mod tests {
             let mut assembly = Assembly::new();
             let failed = text.iter().position(|byte| assembly.push(&[*byte], 100).is_err());
             assert_eq!(failed, Some(fails_at - 1), "{text:02x?}");
+        }
+    }
+
+    #[test]
+    fn compressed_message_fails_with_its_earliest_error_however_it_is_split() {
+        let cases = [(b"abc", 3, Err(CORRUPT)), (b"ab\xff", 2, Ok(false)), (b"a\xffc", 2, Err(NOT_UTF8))];
+        for (text, bytes_max, expected) in cases {
+            // A stored block, and then a block of the reserved type.
+            let deflated = [&[0, 3, 0, 0xfc, 0xff][..], text, &[6]].concat();
+            for size in 1..=deflated.len() {
+                let mut assembly = Assembly::compressed();
+                let mut results = deflated.chunks(size).map(|piece| assembly.inflate(piece, bytes_max));
+                assert_eq!(results.find(|result| *result != Ok(true)), Some(expected), "{text:?} in pieces of {size}");
+            }
         }
     }
 

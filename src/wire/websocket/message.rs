@@ -256,6 +256,7 @@ impl MessageDecoder {
             Some(Incoming::TooLarge) => self.read_past_messages(),
             Some(Incoming::Close(_) | Incoming::Fault(_)) => {
                 self.ended = true;
+                self.inflate_work = 0;
                 self.partial = None;
             }
             _ => {}

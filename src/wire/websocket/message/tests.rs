@@ -529,3 +529,17 @@ fn a_message_that_came_in_pieces_is_taken_without_a_copy() {
     let text = payload.into_vec();
     assert_eq!((text.as_slice(), text.as_ptr()), (b"hello".as_slice(), place));
 }
+
+#[test]
+fn decoder_does_not_stay_paused_after_a_compressed_message_is_too_big() {
+    use crate::wire::deflate::{compressor, deflate};
+
+    let (limit, mut deflated) = (PAUSE_WORK as usize, Vec::new());
+    deflate(Some(&mut compressor()), &vec![b' '; 2 * limit], &mut deflated);
+    let mut decoder = MessageDecoder::new(limit, limit, 1);
+    decoder.accept_compressed();
+    let mut all = Vec::new();
+    feed(&mut decoder, &client_frame(FIN | 0x40 | TEXT, &deflated), &mut all);
+    assert_eq!(all, [OwnedIncoming::Fault(1009)]);
+    assert!(!decoder.is_paused());
+}
