@@ -186,8 +186,15 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             .ok_or_else(|| invalid_data("a session header in the snapshot has no session name"))?;
         let session = session.into_owned();
         let owner = usize::from(shared.owners.owner_of(session.as_bytes()).0);
-        if let (Some(owner), Some(marks)) = (owners.get_mut(owner), head.member("marks")) {
-            owner.directory.remember(&session, Marks::from_json(marks));
+        // A second list of events could have lower arrival numbers, which a buffer cannot take.
+        if owners.get(owner).is_some_and(|owner| owner.directory.session(&session).is_some()) {
+            return Err(invalid_data("the snapshot lists a session twice"));
+        }
+        if let (Some(owner), Some(marks)) = (owners.get_mut(owner), head.member("marks").map(Marks::from_json)) {
+            if marks.evicted_arrival() > ARRIVAL_MAX {
+                return Err(invalid_data(INVALID_ARRIVALS));
+            }
+            owner.directory.remember(&session, marks);
         }
         let steps = head.member("arrivals").into_iter().flat_map(|steps| steps.elements());
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
@@ -243,5 +250,30 @@ fn next_line(source: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
 fn evict(owners: &mut [&mut Owner], core: CoreId, tick: u64, cause: EvictionCause) {
     if let Some(owner) = owners.get_mut(usize::from(core.0)) {
         owner.evict_oldest_if(tick, cause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::Limits;
+    use crate::relay::shared::Shared;
+
+    fn read_error(text: &str) -> String {
+        let mut owner = Owner::new(CoreId(0), Arc::new(Shared::new(Limits::default(), 1, false)), Arc::default());
+        read(&mut text.as_bytes(), &mut [&mut owner], false).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_session_that_is_listed_twice_is_refused() {
+        let event = r#"{"aep":"0.1","id":"e","type":"run.started","time":"2026-01-01T00:00:00Z","source":"s","agent":"a","session":"s","seq":1}"#;
+        let session = format!("{{\"session\":\"s\",\"arrivals\":[4]}}\n{event}\n\n");
+        assert_eq!(read_error(&session.repeat(2)), "the snapshot lists a session twice");
+    }
+
+    #[test]
+    fn an_eviction_above_the_highest_arrival_number_is_refused() {
+        let session = format!("{{\"session\":\"s\",\"marks\":{{\"evicted_arrival\":{}}}}}\n\n", ARRIVAL_MAX + 1);
+        assert_eq!(read_error(&session), INVALID_ARRIVALS);
     }
 }
