@@ -43,6 +43,13 @@ impl ContentPolicy {
         }
     }
 
+    /// Returns a policy that does not depend on the environment.
+    #[cfg(any(test, fuzzing))]
+    pub(super) fn with_token(level: Capture, token: &str) -> Self {
+        let redactor = Redactor { secrets: vec![token.into()], home: "/home/user".into(), keeps_pii: false };
+        Self { events: level, questions: level, redactor, token: Some(token.into()) }
+    }
+
     /// Returns the filter for events other than questions and their answers.
     pub(super) fn events(&self) -> ContentFilter<'_> {
         ContentFilter { level: self.events, policy: self }
@@ -74,7 +81,7 @@ impl ContentFilter<'_> {
             Capture::None | Capture::Metadata => return None,
             Capture::Redacted => self.policy.redactor.redact(read, kind, bytes_max),
             Capture::Full => {
-                let masked = self.policy.token.as_ref().map(|token| read.replace(token, SECRET));
+                let masked = self.policy.token.as_ref().map(|token| mask_token(read, token, bytes_max));
                 RedactedText { text: masked.unwrap_or_else(|| read.to_owned()), is_doubtful: false }
             }
         };
@@ -111,6 +118,13 @@ impl ContentFilter<'_> {
             data.raw("truncated", b"true");
         }
     }
+}
+
+/// Returns the first `length` bytes of `text` with the token masked, including a token that crosses that limit.
+fn mask_token(text: &str, token: &str, length: usize) -> String {
+    let length = text.floor_char_boundary(length);
+    let last = text.match_indices(token).map(|(start, _)| start).take_while(|start| *start < length).last();
+    text[..last.map_or(length, |start| length.max(start + token.len()))].replace(token, SECRET)
 }
 
 /// A filtered copy of a JSON value that stops growing at [`CONTENT_BYTES_MAX`].
@@ -238,6 +252,15 @@ fn canonical_number(number: f64) -> String {
 mod tests {
     use super::*;
     use crate::wire::json::scan;
+
+    #[test]
+    fn truncating_a_text_that_repeats_the_token_leaves_no_part_of_it() {
+        let token = format!(".{}", "Z".repeat(999));
+        for level in [Capture::Redacted, Capture::Full] {
+            let shown = ContentPolicy::with_token(level, &token).events().text(&token.repeat(60)).unwrap();
+            assert!(shown.starts_with(SECRET) && !shown.contains('Z'), "{shown}");
+        }
+    }
 
     #[test]
     fn canonical_json_does_not_depend_on_how_a_value_is_written() {
