@@ -18,7 +18,7 @@ const SPARE_BYTES: u64 = 8 << 20;
 pub(super) const DATABASE: &str = "delivery.db";
 
 /// The path of [`DataDirectory::placeholder`], which has no reserve.
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
 const PLACEHOLDER: &str = "/dev/null";
 
 /// Creates an empty file with mode 0600, unless it exists. A file that root creates is given to the directory's owner,
@@ -111,9 +111,10 @@ impl DataDirectory {
     }
 
     /// Returns a placeholder for an in-memory store.
-    #[cfg(test)]
+    #[cfg(any(test, fuzzing))]
     pub(super) fn placeholder() -> Self {
-        Self { lock: File::open(PLACEHOLDER).unwrap(), path: PathBuf::from(PLACEHOLDER), watched: Vec::new() }
+        let lock = File::open(PLACEHOLDER).expect("the null device is readable");
+        Self { lock, path: PathBuf::from(PLACEHOLDER), watched: Vec::new() }
     }
 
     pub(super) fn database(&self) -> PathBuf {
@@ -157,7 +158,7 @@ impl DataDirectory {
     /// Returns the bytes that the relay may still write, or `None` if the file system does not say.
     pub(super) fn free_bytes(&self) -> Option<u64> {
         let space = rustix::fs::statvfs(&self.path).ok().filter(|space| space.f_blocks > 0)?;
-        #[cfg(test)]
+        #[cfg(any(test, fuzzing))]
         if self.path == Path::new(PLACEHOLDER) {
             return None;
         }
@@ -171,7 +172,7 @@ impl DataDirectory {
 
     /// Creates the reserve. Fails unless [`SPARE_BYTES`] remain free after that.
     pub(super) fn reserve(&self) -> io::Result<()> {
-        #[cfg(test)]
+        #[cfg(any(test, fuzzing))]
         if self.path == Path::new(PLACEHOLDER) {
             return Ok(());
         }

@@ -176,5 +176,8 @@ impl OpenStore {
 
 #[cfg(test)]
 pub(crate) use worker::stepped::SteppedStore;
+
+#[cfg(fuzzing)]
+pub use history::fuzzing::fuzz_stored_history;
 #[cfg(test)]
 mod tests;

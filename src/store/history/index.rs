@@ -9,10 +9,11 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 
-use rusqlite::{Connection, OptionalExtension, ffi, params};
+use rusqlite::{Connection, OptionalExtension, params};
 
 use super::HistoryDatabase;
 use super::rows::{EventPlace, HistoryResult, IncomingEvent, NO_PLACEMENT, StoredSession, unsigned};
+use super::schema::corruption;
 
 /// The most events that startup must read again after a crash.
 pub(super) const INDEX_LAG: u64 = if cfg!(test) { 24 } else { 128 << 10 };
@@ -205,10 +206,7 @@ impl HistoryDatabase {
         let mut newest = Vec::new();
         self.scan_segments(indexed_until, u64::MAX, &mut |row| {
             // Without its session and position, an event's loss could not be reported to those who resume by position.
-            let Some(row) = row else {
-                let reason = "one of the newest events is missing or unreadable".to_owned();
-                return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(reason)));
-            };
+            let row = row.ok_or_else(|| corruption("one of the newest events is missing or unreadable"))?;
             newest.push((row.head.session, row.head.place));
             Ok(true)
         })?;

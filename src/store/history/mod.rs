@@ -11,6 +11,8 @@ mod append;
 mod backup;
 mod checksum;
 mod erase;
+#[cfg(fuzzing)]
+pub(super) mod fuzzing;
 mod index;
 mod read;
 mod retention;
@@ -169,8 +171,19 @@ impl HistoryDatabase {
         let unindexed = self.load_unindexed(indexed_until);
         self.end_reading()?;
         unindexed?;
+        if !self.has_consistent_bounds(indexed_until) {
+            return Err(schema::corruption("its arrival numbers contradict each other"));
+        }
         self.is_stale = false;
         Ok(())
+    }
+
+    /// Checks the numbers from `state` and `segment`, which have no checksum. Retention relies on their order.
+    fn has_consistent_bounds(&self, indexed_until: u64) -> bool {
+        let ArrivalBounds { last, removed, .. } = self.bounds;
+        i64::try_from(last).is_ok()
+            && removed.max(indexed_until).max(self.last_stored) <= last
+            && self.segments.keys().all(|first| removed < *first && *first <= last)
     }
 
     /// Begins a transaction for several queries, which would otherwise each take and release a file lock.

@@ -56,6 +56,11 @@ impl RetentionLimits {
         self.file_bytes().saturating_sub(self.segment_bytes())
     }
 
+    /// Returns for how long a segment takes events.
+    fn segment_ms(self) -> u64 {
+        (self.age_ms() / SEGMENTS).max(1)
+    }
+
     fn age_ms(self) -> u64 {
         u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX)
     }
@@ -64,6 +69,8 @@ impl RetentionLimits {
 /// A table of consecutive events, with its statements.
 #[derive(Debug)]
 pub(super) struct SegmentTable {
+    /// The time of day at which the segment took its first event.
+    opened_ms: u64,
     /// The time of day from which the segment takes no further event.
     closes_ms: u64,
     pub(super) insert: String,
@@ -72,9 +79,10 @@ pub(super) struct SegmentTable {
 }
 
 impl SegmentTable {
-    fn new(first: u64, closes_ms: u64) -> Self {
+    fn new(first: u64, opened_ms: u64, closes_ms: u64) -> Self {
         let select = format!("SELECT {}, {} FROM event_{first}", EventPlace::COLUMNS, SegmentRow::COLUMNS);
         Self {
+            opened_ms,
             closes_ms,
             insert: format!("INSERT INTO event_{first} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)"),
             select_one: format!("{select} WHERE arrival = ?1"),
@@ -85,10 +93,10 @@ impl SegmentTable {
 
 impl HistoryDatabase {
     pub(super) fn load_segments(&mut self) -> rusqlite::Result<()> {
-        let mut statement = self.connection.prepare("SELECT first_arrival, closes_ms FROM segment")?;
+        let mut statement = self.connection.prepare("SELECT first_arrival, opened_ms, closes_ms FROM segment")?;
         let segments = statement.query_map([], |row| {
             let first = unsigned(row, 0)?;
-            Ok((first, SegmentTable::new(first, unsigned(row, 1)?)))
+            Ok((first, SegmentTable::new(first, unsigned(row, 1)?, unsigned(row, 2)?)))
         })?;
         self.segments = segments.collect::<rusqlite::Result<_>>()?;
         self.segment_bytes = match self.segments.last_key_value() {
@@ -107,17 +115,31 @@ impl HistoryDatabase {
         if is_open && self.segment_bytes < self.limits.segment_bytes() {
             return Ok(());
         }
-        let closes_ms = now_ms + (self.limits.age_ms() / SEGMENTS).max(1);
-        if let Some(mut full) = self.segments.last_entry().filter(|_| is_open) {
-            full.get_mut().closes_ms = now_ms;
-            let update = "UPDATE segment SET closes_ms = ?2 WHERE first_arrival = ?1";
-            self.connection.execute(update, [*full.key(), now_ms].map(u64::cast_signed))?;
+        let closes_ms = now_ms + self.limits.segment_ms();
+        if is_open {
+            self.close_newest_segment(now_ms)?;
         }
         self.connection.execute(&format!("CREATE TABLE event_{arrival} {SEGMENT_COLUMNS}"), [])?;
-        self.connection.execute("INSERT INTO segment VALUES (?1, ?2)", [arrival, closes_ms].map(u64::cast_signed))?;
-        self.segments.insert(arrival, SegmentTable::new(arrival, closes_ms));
+        let values = [arrival, now_ms, closes_ms].map(u64::cast_signed);
+        self.connection.execute("INSERT INTO segment VALUES (?1, ?2, ?3)", values)?;
+        self.segments.insert(arrival, SegmentTable::new(arrival, now_ms, closes_ms));
         self.segment_bytes = 0;
         Ok(())
+    }
+
+    /// Makes the newest segment take no further event. A clock that was set back cannot date it before its opening.
+    fn close_newest_segment(&mut self, now_ms: u64) -> rusqlite::Result<()> {
+        let Some((first, newest)) = self.segments.iter_mut().next_back() else { return Ok(()) };
+        newest.closes_ms = now_ms.max(newest.opened_ms);
+        let update = "UPDATE segment SET closes_ms = ?2 WHERE first_arrival = ?1";
+        self.connection.execute(update, [*first, newest.closes_ms].map(u64::cast_signed)).map(drop)
+    }
+
+    /// Returns whether the newest segment would stay open for too long, because the age limit has been lowered.
+    fn closes_too_late(&self, now_ms: u64) -> bool {
+        self.segments.last_key_value().is_some_and(|(_, newest)| {
+            newest.closes_ms.saturating_sub(now_ms.max(newest.opened_ms)) > self.limits.segment_ms()
+        })
     }
 
     /// Returns the size of the database file, and the bytes of it that are in use.
@@ -160,6 +182,9 @@ impl HistoryDatabase {
         }
         while self.size()?.0 > self.limits.file_bytes() && self.vacuum(0)? {}
         self.unchecked_bytes = 0;
+        if self.closes_too_late(now_ms) {
+            self.write(|database| Ok(database.close_newest_segment(now_ms)?))?;
+        }
         Ok(())
     }
 
@@ -211,7 +236,8 @@ impl HistoryDatabase {
     /// Deletes the outdated index entries of some sessions whose oldest is at least `lag` events behind the removed
     /// ones. Returns whether there were any.
     fn sweep(&mut self, lag: u64) -> HistoryResult<bool> {
-        let select = "SELECT name FROM session WHERE first_arrival <= ?1 ORDER BY first_arrival LIMIT ?2";
+        // Sweeping leaves a damaged, negative number as it is, so selecting it would never end.
+        let select = "SELECT name FROM session WHERE first_arrival BETWEEN 0 AND ?1 ORDER BY first_arrival LIMIT ?2";
         let values = [self.bounds.removed.saturating_sub(lag).cast_signed(), SWEEP_SESSIONS];
         let names = collect_names(self.connection.prepare_cached(select)?.query(values)?)?;
         if names.is_empty() {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::store::StoreError;
 
@@ -32,7 +32,9 @@ const MIGRATIONS: &[&str] = &["
         began_after INTEGER NOT NULL,
         is_imported INTEGER NOT NULL
     ) STRICT;
-    CREATE TABLE segment (first_arrival INTEGER PRIMARY KEY, closes_ms INTEGER NOT NULL) STRICT;
+    CREATE TABLE segment (
+        first_arrival INTEGER PRIMARY KEY, opened_ms INTEGER NOT NULL, closes_ms INTEGER NOT NULL
+    ) STRICT;
     CREATE TABLE session (
         id INTEGER PRIMARY KEY,
         name TEXT NOT NULL UNIQUE,
@@ -93,6 +95,11 @@ pub(super) fn open(path: &Path, log_bytes: u64) -> Result<Connection, StoreError
     }
     prepare(&connection, version, log_bytes).map_err(store_error)?;
     Ok(connection)
+}
+
+/// Returns the error for damage that SQLite itself does not notice.
+pub(super) fn corruption(reason: &str) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(reason.to_owned()))
 }
 
 pub(super) fn open_error(path: &Path, error: rusqlite::Error) -> StoreError {

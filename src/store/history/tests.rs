@@ -295,3 +295,43 @@ fn startup_refuses_an_unindexed_event_whose_position_is_damaged() {
     drop(database);
     assert!(matches!(HistoryDatabase::open(&directory.0, LIMITS), Err(StoreError::Damaged(..))));
 }
+
+/// Returns a database with three indexed events, after `damage` has been executed.
+fn damaged_by(damage: &str) -> HistoryDatabase {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
+    while database.tidy().unwrap() {}
+    database.connection.execute(damage, []).unwrap();
+    database
+}
+
+#[test]
+fn startup_refuses_arrival_numbers_that_contradict_each_other() {
+    let changes =
+        ["removed_until = 8", "removed_until = 1", "indexed_until = 8", "last_arrival = 2", "last_arrival = -1"];
+    for change in changes {
+        let error = damaged_by(&format!("UPDATE state SET {change}")).load().expect_err(change);
+        assert!(matches!(schema::open_error(Path::new(HISTORY_FILE), error), StoreError::Damaged(..)), "{change}");
+    }
+}
+
+#[test]
+fn sweeping_ends_although_a_session_has_a_negative_arrival_number() {
+    assert_eq!(damaged_by("UPDATE session SET first_arrival = -9").tidy(), Ok(false));
+}
+
+#[test]
+fn a_clock_that_is_set_back_for_a_while_expires_nothing_early() {
+    const NOW_MS: u64 = 1 << 40;
+    for age in [LIMITS.age, 1000 * LIMITS.age] {
+        let mut database = HistoryDatabase::in_memory(RetentionLimits { age, ..LIMITS });
+        append(&mut database, "s", 1, "abc", NOW_MS).unwrap();
+        database.limits = LIMITS;
+        let removed = [0, NOW_MS + 6399, NOW_MS + 6500].map(|now_ms| {
+            database.forget_memory();
+            database.enforce_limits(now_ms).unwrap();
+            database.bounds().removed
+        });
+        assert_eq!(removed, [0, 0, 1], "stored with an age limit of {age:?}");
+    }
+}

@@ -1,0 +1,161 @@
+//! The `stored_history` fuzz target. Each line is an operation on a database in memory: a letter, then one byte for
+//! each argument.
+//!
+//! | Line | Operation |
+//! |---|---|
+//! | `a SESSION POSITION TEXT…` | Appends an event |
+//! | `e SESSION` | Erases a session |
+//! | `w TIME` | Lets time pass, and applies retention |
+//! | `i` | Updates the index |
+//! | `r` | Restarts after a crash |
+//! | `d TABLE ROW COLUMN BIT` | Flips a bit in a value, or deletes the row |
+
+use std::time::Duration;
+
+use rusqlite::types::Value;
+use rusqlite::{Connection, params_from_iter};
+
+use super::{
+    DataDirectory, HistoryDatabase, HistoryResult, IncomingEvent, PlaceOrder, RetentionLimits, ScannedEvent,
+    StoredText, schema,
+};
+
+const LIMITS: RetentionLimits = RetentionLimits { bytes: 1 << 30, age: Duration::from_millis(640) };
+const SESSIONS: [&str; 3] = ["s0", "s1", "s2"];
+const OPERATIONS_MAX: usize = 48;
+
+/// A database, and a record of what was done to it.
+struct FuzzedHistory {
+    database: HistoryDatabase,
+    /// Every appended text, with its session unless that was erased. An event's identity is its index here, and its
+    /// arrival number is one more.
+    appended: Vec<(Vec<u8>, Option<&'static str>)>,
+    now_ms: u64,
+    is_damaged: bool,
+}
+
+/// Checks that an intact database returns exactly the retained events, that damage to an event is reported, and that no
+/// damage makes the database return a changed text, panic or hang.
+pub fn fuzz_stored_history(input: &[u8]) {
+    let connection = Connection::open_in_memory().expect("SQLite opens a database in memory");
+    schema::prepare(&connection, 0, LIMITS.log_bytes()).expect("the schema is valid");
+    let database = HistoryDatabase::new(connection, DataDirectory::placeholder(), LIMITS);
+    let mut history = FuzzedHistory { database, appended: Vec::new(), now_ms: 0, is_damaged: false };
+    let mut lines = input.split(|byte| *byte == b'\n').take(OPERATIONS_MAX);
+    let result = lines.try_for_each(|line| history.apply(line)).and_then(|()| history.check());
+    assert!(result.is_ok() || history.is_damaged, "{result:?}");
+}
+
+impl FuzzedHistory {
+    fn apply(&mut self, line: &[u8]) -> HistoryResult<()> {
+        let name = |session: u8| SESSIONS[usize::from(session) % SESSIONS.len()];
+        match *line {
+            [b'a', session, position, ref json @ ..] => {
+                let seq = if position == u8::MAX { i64::MAX } else { i64::from(position % 64) };
+                let position = (position != b'-').then_some((i64::from(position / 64), seq));
+                let (session, identity) = (name(session), self.appended.len() as i64);
+                let event = IncomingEvent { session, agent: 1, position, identity, time_ms: seq, json };
+                self.appended.push((json.to_vec(), Some(session)));
+                self.database.keep_up(self.now_ms)?;
+                self.database.write(|database| database.append(&event, self.now_ms))?;
+            }
+            [b'e', session, ..] => {
+                self.database.erase(name(session))?;
+                self.appended.iter_mut().for_each(|(_, of)| *of = of.filter(|of| *of != name(session)));
+            }
+            [b'w', time, ..] => {
+                self.now_ms += 4 * u64::from(time);
+                self.database.enforce_limits(self.now_ms)?;
+            }
+            [b'i', ..] => while self.database.tidy()? {},
+            [b'r', ..] => self.database.load()?,
+            [b'd', table, row, column, bit, ..] => self.damage([table, row, column, bit].map(usize::from))?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn damage(&mut self, [table, row, column, bit]: [usize; 4]) -> HistoryResult<()> {
+        self.check()?;
+        let segments = self.database.segments.keys().map(|first| format!("event_{first}"));
+        let tables: Vec<_> = segments.chain(["state", "segment", "session", "place"].map(String::from)).collect();
+        let (table, was_damaged) = (&tables[table % tables.len()], std::mem::replace(&mut self.is_damaged, true));
+        damage_row(&self.database.connection, table, row, column, bit)?;
+        // Only the events have checksums, and two changes can cancel out in a short one.
+        if table.starts_with("event_") && !was_damaged {
+            let is_complete = self.scan()? == self.retained(|_| true);
+            assert!(is_complete || self.database.take_damage(), "an event was lost without a report");
+        }
+        Ok(())
+    }
+
+    /// Returns the identities of the events that an intact database must have.
+    fn retained(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<i64> {
+        let events = (0..).zip(&self.appended).skip(self.database.bounds().removed as usize);
+        events.filter(|(_, (_, session))| session.is_some_and(&is_wanted)).map(|(identity, _)| identity).collect()
+    }
+
+    /// Returns the identity of an event that was read as intact, and checks its text.
+    fn verified(&self, identity: i64, text: StoredText<'_>) -> Option<i64> {
+        let StoredText::Intact(text) = text else { return None };
+        assert_eq!(text, self.appended[identity as usize].0, "a changed text was read as intact");
+        Some(identity)
+    }
+
+    fn scan(&self) -> HistoryResult<Vec<i64>> {
+        let mut found = Vec::new();
+        self.database.scan((0, u64::MAX), &|_| true, &mut |event| {
+            if let ScannedEvent::Wanted(_, place, text) = event {
+                found.extend(self.verified(place.identity, text));
+            }
+            true
+        })?;
+        Ok(found)
+    }
+
+    /// Reads all events in order of arrival, and then through each session's index.
+    fn check(&mut self) -> HistoryResult<()> {
+        self.database.refresh()?;
+        assert!(self.scan()? == self.retained(|_| true) || self.is_damaged, "the scan returns the wrong events");
+        let (listed, _) = self.database.latest_sessions(u64::MAX, i64::MAX, SESSIONS.len(), &mut |_| true)?;
+        for name in SESSIONS {
+            let (mut found, mut count) = (Vec::new(), 0);
+            if let Some(session) = self.database.session(name)? {
+                count = session.events;
+                for place in self.database.places(&session, PlaceOrder::After(None), u32::MAX)? {
+                    found.extend(self.database.event(&session, place, |text| self.verified(place.identity, text))?);
+                }
+            }
+            if !self.is_damaged {
+                found.sort_unstable();
+                assert_eq!(found, self.retained(|of| of == name));
+                assert_eq!(count, found.len() as u64);
+                assert_eq!(listed.iter().any(|(_, listed)| **listed == *name), count > 0);
+            }
+        }
+        assert!(!self.database.take_damage() || self.is_damaged, "an intact database reports damage");
+        Ok(())
+    }
+}
+
+/// Rewrites a table with one bit of one value flipped. A `column` past the last one deletes the row.
+fn damage_row(connection: &Connection, table: &str, row: usize, column: usize, bit: usize) -> rusqlite::Result<()> {
+    let mut select = connection.prepare(&format!("SELECT * FROM {table}"))?;
+    let columns = select.column_count();
+    let rows = select.query_map([], |row| (0..columns).map(|column| row.get(column)).collect())?;
+    let mut rows: Vec<Vec<Value>> = rows.collect::<rusqlite::Result<_>>()?;
+    let Some(row) = row.checked_rem(rows.len()) else { return Ok(()) };
+    match rows[row].get_mut(column % (columns + 1)) {
+        Some(Value::Integer(number)) => *number ^= 1 << (bit % 64),
+        Some(Value::Blob(bytes)) => match bytes.get_mut(bit / 8) {
+            Some(byte) => *byte ^= 1 << (bit % 8),
+            None => bytes.push(0),
+        },
+        Some(Value::Text(text)) => text.push('x'),
+        Some(other) => *other = Value::Integer(1 << (bit % 64)),
+        None => drop(rows.remove(row)),
+    }
+    connection.execute(&format!("DELETE FROM {table}"), [])?;
+    let mut insert = connection.prepare(&format!("REPLACE INTO {table} VALUES ({})", vec!["?"; columns].join(",")))?;
+    rows.iter().try_for_each(|row| insert.execute(params_from_iter(row)).map(drop))
+}
