@@ -76,5 +76,7 @@ pub mod store;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod wire;
 
+#[cfg(fuzzing)]
+pub use auth::fuzzing::fuzz_claim_rules;
 #[doc(inline)]
 pub use server::{Server, ServerAddress, ServerBuilder, ServerError};

@@ -59,6 +59,9 @@ use sessions::{STORE, SessionCores};
 use shutdown::ShutdownControl;
 use tls::ServerTls;
 
+#[cfg(fuzzing)]
+pub use snapshot::fuzzing::fuzz_snapshot;
+
 /// Names the metrics of the cluster thread.
 const CLUSTER: &str = "cluster";
 

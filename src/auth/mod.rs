@@ -8,6 +8,8 @@
 
 mod claims;
 mod crypto;
+#[cfg(fuzzing)]
+pub(super) mod fuzzing;
 pub(crate) mod grants;
 mod issuer;
 pub(crate) mod jwks;

@@ -27,6 +27,9 @@ use std::process::ExitCode;
 
 use crate::ops::config::{CliCommand, Config, Stop, Subcommand};
 
+#[cfg(all(fuzzing, feature = "client"))]
+pub use client::hook::fuzzing::fuzz_hook_input;
+
 /// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
 #[must_use]
 pub fn dispatch(config: &Config) -> Option<ExitCode> {

@@ -14,6 +14,9 @@
 //! In a cluster, the low 16 bits of the base are the tag of the relay that made the cursor ([`CursorTags`]). The base
 //! can be any number up to the lowest entry, so a relay that knows no tags reads the same entries.
 
+#[cfg(fuzzing)]
+pub(super) mod fuzzing;
+
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;

@@ -1,6 +1,9 @@
 //! `GET /history` on the client's core: checks the request, queries every owner and merges the results
 //! (`docs/protocol-activity.md` §11). `owner/history.rs` is the owners' side.
 
+#[cfg(fuzzing)]
+pub(super) mod fuzzing;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -86,6 +86,9 @@ use crate::relay::reader::describe;
 pub use crate::relay::shared::Shared;
 use crate::relay::stream::SubscriptionLimits;
 
+#[cfg(fuzzing)]
+pub use {cursor::fuzzing::fuzz_cursor, history::fuzzing::fuzz_history_token};
+
 /// The activity relay of one core.
 #[derive(Debug)]
 pub struct Relay {

@@ -15,6 +15,9 @@
 //! `PATH.started` holds the id of the last process that started. If a snapshot does not include that process, the
 //! snapshot was put back and lacks that process's events, so its cursors must get a gap notice.
 
+#[cfg(fuzzing)]
+pub(super) mod fuzzing;
+
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -167,8 +170,15 @@ pub(super) fn save(path: &Path, directories: Vec<Directory>, claims: &LapsedClai
 
 fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
     let unfinished = with_suffix(path, "new");
-    let file = create_private(&unfinished)?;
-    let mut out = ChecksumWriter { inner: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Hasher::new() };
+    let mut file = BufWriter::with_capacity(BUFFER_BYTES, create_private(&unfinished)?);
+    let counts = encode(&mut file, directories, claims)?;
+    file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    fs::rename(unfinished, path)?;
+    Ok(counts)
+}
+
+fn encode(out: impl Write, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
+    let mut out = ChecksumWriter { inner: out, sum: Hasher::new() };
     out.write_all(FIRST_LINE)?;
     out.write_all(&simd_json::to_vec(&claims.save()).map_err(io::Error::other)?)?;
     out.write_all(b"\n")?;
@@ -176,12 +186,10 @@ fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::R
     let ChecksumWriter { mut inner, sum } = out;
     let (SnapshotCounts { sessions, events }, crc32) = (counts, sum.finalize());
     writeln!(inner, "{{\"sessions\":{sessions},\"events\":{events},\"crc32\":\"{crc32:08x}\"}}")?;
-    inner.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-    fs::rename(unfinished, path)?;
     Ok(counts)
 }
 
-fn read(mut file: File, owners: &mut [&mut Owner], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
+fn read(mut file: impl Read + Seek, owners: &mut [&mut Owner], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
     let len = file.seek(SeekFrom::End(0))?;
     file.seek(SeekFrom::Start(len.saturating_sub(LAST_LINE_BYTES_MAX)))?;
     let mut last = Vec::new();

@@ -13,7 +13,11 @@ pub mod mask;
 pub mod message;
 
 mod assembly;
+#[cfg(fuzzing)]
+mod fuzzing;
 
 pub use close::{CloseCode, Fault};
+#[cfg(fuzzing)]
+pub use fuzzing::fuzz_websocket_deflate;
 pub use handshake::Handshake;
 pub use message::{Incoming, MessageDecoder, Payload};

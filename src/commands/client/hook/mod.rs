@@ -16,6 +16,8 @@ mod backlog;
 mod content;
 mod delivery;
 mod files;
+#[cfg(fuzzing)]
+pub(in crate::commands) mod fuzzing;
 mod install;
 mod listener;
 mod mapping;

@@ -1,0 +1,117 @@
+//! The `hook_input` fuzz target. One byte chooses the agent and the capture level. The rest is a hook's payload, or
+//! else a text to mask. The target puts a secret in the place of each `¤`.
+
+use std::time::Duration;
+
+use super::content::{ContentPolicy, digest};
+use super::mapping::{self, DraftEvent, HookInput};
+use super::question::AgentQuestion;
+use super::redaction::TextKind;
+use crate::base::text;
+use crate::commands::client::compose;
+use crate::ops::config::{CodingAgent, HookAction, HookCommand};
+use crate::ops::relay_url::RelayUrl;
+use crate::relay::event::{Capture, Fingerprinter, Parser};
+use crate::wire::json::{Value, scan};
+
+/// Every secret repeats this text, so that a partial leak shows too.
+const CANARY: &str = "Zq7Xv";
+/// The relay's token. The dot keeps it from passing for an error code, which is not masked.
+const TOKEN: &str = ".Zq7XvZq7XvZq7XvZq7XvZq7XvZq7Xv";
+/// Secrets that the hook must recognize by their form or label, whatever surrounds them.
+const UNKNOWN_SECRETS: [&str; 4] = [
+    "ghp_Zq7XvZq7XvZq7XvZq7Xv",
+    "eyJZq7Xv.eyJZq7Xv.Zq7Xv",
+    " postgres://app:Zq7XvZq7Xv@db/app ",
+    "\nDB_PASSWORD=Zq7XvZq7Xv\n",
+];
+/// The members of a payload that hold content. The others hold identifiers, which are published as they are.
+const CONTENT_MEMBERS: &str = "cwd details error error_details last_assistant_message message prompt prompt_response \
+                               reason session_title task_subject todo_content tool_input tool_response";
+
+/// Checks that a hook gives an event that the relay accepts, and that secrets stay masked.
+pub fn fuzz_hook_input(input: &[u8]) {
+    let Some((&choice, bytes)) = input.split_first() else { return };
+    let Some(text) = text::decode(bytes).ok().filter(|text| !text.contains(&CANARY[..2])) else { return };
+    match scan(text.as_bytes()) {
+        Ok(document) => check_payload(&text, document.root, usize::from(choice)),
+        Err(_) => check_masking(&text, usize::from(choice)),
+    }
+}
+
+fn check_masking(text: &str, choice: usize) {
+    let kind = [TextKind::Prose, TextKind::Argument, TextKind::Command][choice % 3];
+    let bytes_max = if choice < 128 { 32 << 10 } else { choice - 128 };
+    let unknown = UNKNOWN_SECRETS[choice % 4];
+    for (level, secret) in [(Capture::Full, TOKEN), (Capture::Redacted, TOKEN), (Capture::Redacted, unknown)] {
+        let (policy, text) = (ContentPolicy::with_token(level, TOKEN), text.replace('¤', secret));
+        let shown = policy.events().text_within(&text, kind, bytes_max).expect("the level shows text").text;
+        assert!(!shown.contains(CANARY), "as {kind:?} at {level:?}, {text:?} became {shown:?}");
+        // The note on truncation takes the rest.
+        assert!(shown.len() <= bytes_max + 40);
+    }
+}
+
+fn check_payload(text: &str, root: Value<'_>, choice: usize) {
+    let agent =
+        [CodingAgent::ClaudeCode, CodingAgent::Codex, CodingAgent::QwenCode, CodingAgent::GeminiCli][choice % 4];
+    let level = [Capture::Redacted, Capture::Full, Capture::Metadata, Capture::None][choice / 4 % 4];
+    // Below `redacted`, ordinary content must not appear either.
+    let secret = if level < Capture::Redacted { &TOKEN[..=CANARY.len()] } else { TOKEN };
+    let members = root.members().map(|member| {
+        let is_content = CONTENT_MEMBERS.split(' ').any(|name| name == member.name);
+        text[member.range()].replace('¤', if is_content { secret } else { "¤" })
+    });
+    let payload = format!("{{ {} }}", members.collect::<Vec<_>>().join(" , "));
+    let filled = scan(payload.as_bytes()).expect("the payload is still JSON").root;
+    let Ok(input) = HookInput::new(&command(agent), filled) else { return };
+    assert_eq!(digest(filled) == digest(root), !payload.contains(secret), "the digest must depend only on the content");
+    // The hook would look for a Git repository in an absolute directory.
+    if input.text("cwd").is_some_and(|directory| directory.starts_with('/')) {
+        return;
+    }
+    let policy = ContentPolicy::with_token(level, TOKEN);
+    let question = AgentQuestion::of(&input, &policy).map(|question| question.event);
+    let Some(draft) = question.or_else(|| mapping::event(&input, &policy)) else { return };
+    let event = complete(&input, &draft);
+    assert!(!event.contains(CANARY), "a secret was published: {event}");
+    assert!(!event.contains('\n'), "the backlog has one event per line");
+    if let Err(error) = Parser::new(Fingerprinter::new()).parse(event.as_bytes()) {
+        panic!("the relay refuses {event}: {error:?}");
+    }
+}
+
+/// Adds the envelope that the hook would take from the session's file.
+fn complete(input: &HookInput<'_>, draft: &DraftEvent) -> String {
+    let mut event = compose::begin_with_id("e1", &draft.kind, compose::GENERIC_SOURCE, input.agent.name());
+    if !draft.kind.starts_with("agent.") {
+        event.string("session", &input.session);
+        event.optional("run", input.turn().as_deref());
+        event.number("seq", 0);
+    }
+    event.optional("subject", draft.subject.as_deref());
+    event.string("capture", &draft.capture);
+    if draft.capture != "none" {
+        event.raw("data", draft.data.as_bytes());
+    }
+    mapping::json(event)
+}
+
+fn command(agent: CodingAgent) -> HookCommand {
+    HookCommand {
+        action: HookAction::Publish,
+        agent,
+        url: RelayUrl::parse("").expect("the default URL is valid"),
+        tls_ca: None,
+        settings: None,
+        capture: None,
+        wait: Duration::ZERO,
+        unattended_wait: None,
+        timeout: Duration::ZERO,
+        secret_variables: Vec::new(),
+        keeps_pii: false,
+        session_prefix: String::new(),
+        machine: None,
+        skips_check: false,
+    }
+}

@@ -1,0 +1,62 @@
+//! The `cursor` fuzz target. The first line is a cursor. Each later pair of bytes advances one of its entries.
+
+use super::{CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StoredProcess, StreamCursor, split_tag};
+use crate::engine::service::CoreId;
+use crate::protocol::owners::Owners;
+
+/// Checks that a cursor survives encoding, and that neither resuming nor advancing it skips an event.
+pub fn fuzz_cursor(input: &[u8]) {
+    let (text, steps) = input.split_at(memchr::memchr(b'\n', input).unwrap_or(input.len()));
+    let Some(CursorStart::After(cursor)) = CursorStart::parse(text) else { return };
+    assert!(text.len() <= 512 && cursor.footprint() <= 512);
+    assert_eq!(CursorStart::parse(&text[..text.len() - 1]), None, "a truncated cursor was accepted");
+
+    let again = StreamCursor::parse(cursor.text().as_bytes()).expect("an encoded cursor is valid");
+    let (id, tag) = split_tag(cursor.timeline);
+    assert_eq!((split_tag(again.timeline).0, &again.arrivals), (id, &cursor.arrivals));
+    assert!(tag == 0 || again == cursor, "the tag was lost");
+
+    let owners = Owners::with_keys(cursor.arrivals.len(), (1, 2));
+    check_resume(&cursor, id, owners);
+    check_advance(&cursor, &CursorTimeline::of_process(id, owners), steps);
+}
+
+/// Resumes the cursor in a later process that has three cores.
+fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
+    let later = CursorTimeline::of_process(id ^ 2, Owners::with_keys(3, (3, 4)));
+    assert!(later.resolve(cursor).is_none(), "an unrelated relay accepted the cursor");
+    let entry = cursor.arrivals[usize::from(owners.owner_of("s1").0)];
+    let resume = |timeline: CursorTimeline| {
+        let CursorStart::After(cursor) = timeline.translated(&CursorStart::After(cursor.clone())) else {
+            panic!("translation dropped the cursor");
+        };
+        let point = timeline.resolve(&cursor).expect("the timeline includes the cursor's process");
+        let (after, (lowest, highest)) = (point.after(CoreId(0), "s1"), point.range(CoreId(0)));
+        assert!((lowest..=highest).contains(&after));
+        (after, point.precedes_unseen())
+    };
+    assert_eq!(resume(later.continuing(vec![(id, owners)])), (entry, false));
+
+    let end = 1 << 20;
+    let stored = |is_imported| later.continuing_stored(vec![StoredProcess { id, owners, end, is_imported }]);
+    assert_eq!(resume(stored(false)), (entry.min(end), cursor.arrivals.iter().any(|entry| *entry > end)));
+    assert!((entry.min(end)..=end).contains(&resume(stored(true)).0));
+}
+
+/// Compares the text that is updated in place with the entries that it stands for.
+fn check_advance(cursor: &StreamCursor, timeline: &CursorTimeline, steps: &[u8]) {
+    let (mut entries, mut is_exact) = (cursor.arrivals.clone(), true);
+    let mut live = LiveCursor::new(entries.len());
+    live.follow(timeline);
+    (0..).zip(&entries).for_each(|(owner, entry)| live.advance(CoreId(owner), *entry));
+    for [owner, bits] in steps.as_chunks::<2>().0.iter().take(32) {
+        let owner = usize::from(*owner) % entries.len();
+        entries[owner] = entries[owner].saturating_add(1 << (bits % 48));
+        live.advance(CoreId(owner as u16), entries[owner]);
+        let lowest = entries.iter().copied().min().unwrap_or(0);
+        is_exact &= entries.iter().all(|entry| entry - lowest < SPREAD_MAX);
+        let sent = StreamCursor::parse(live.text()).expect("a live cursor is valid").arrivals;
+        assert!(sent.iter().zip(&entries).all(|(sent, entry)| sent <= entry), "the cursor skips events");
+        assert!(!is_exact || sent == entries, "the cursor repeats events");
+    }
+}
