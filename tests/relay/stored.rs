@@ -255,6 +255,28 @@ fn the_age_limit_removes_events_without_further_publishing() {
     wait_until("the events are removed", || relay.get("/history").json()["sessions"] == json!([]));
 }
 
+#[test]
+fn a_lowered_age_limit_applies_to_old_and_new_events() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[]);
+    relay.publish(&six_sessions(0..2));
+    relay.kill();
+    let relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "1")]);
+    relay.publish(&six_sessions(2..4));
+    wait_until("the events are removed", || relay.get("/history").json()["sessions"] == json!([]));
+}
+
+#[test]
+fn metrics_report_the_size_and_the_span_of_the_history() {
+    let directory = scratch("history");
+    let relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "64")]);
+    assert_eq!(relay.metric("history_span_seconds", ""), 0);
+    relay.publish(&[large("s", 0)]);
+    wait_until("the span grows", || (1..64).contains(&relay.metric("history_span_seconds", "")));
+    let size = || directory.join("history.db").metadata().unwrap().len();
+    wait_until("the size is the file's", || relay.metric("history_bytes", "") == size());
+}
+
 /// A limit on the size of files makes writes fail as on a full disk, and needs no privileges.
 #[test]
 fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
@@ -288,6 +310,7 @@ fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
     assert_eq!(socket.json()["type"], "closing", "an event that is not stored must get no pong");
     assert!(!accepted.is_empty() && replay(&relay, &[]) == accepted);
     assert_eq!(relay.metric("history_events_refused", ""), 20);
+    assert!(relay.metric("history_write_errors", "") > 0);
     limit("unlimited");
     wait_until("the relay accepts events again", || relay.post(&refused).status == 202);
     accepted.push(refused);

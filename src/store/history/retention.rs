@@ -69,7 +69,7 @@ impl RetentionLimits {
 /// A table of consecutive events, with its statements.
 #[derive(Debug)]
 pub(super) struct SegmentTable {
-    /// The time of day at which the segment took its first event.
+    /// The time of day at which the segment took its first event, or 0 for a segment of schema 1.
     opened_ms: u64,
     /// The time of day from which the segment takes no further event.
     closes_ms: u64,
@@ -120,14 +120,14 @@ impl HistoryDatabase {
             self.close_newest_segment(now_ms)?;
         }
         self.connection.execute(&format!("CREATE TABLE event_{arrival} {SEGMENT_COLUMNS}"), [])?;
-        let values = [arrival, now_ms, closes_ms].map(u64::cast_signed);
-        self.connection.execute("INSERT INTO segment VALUES (?1, ?2, ?3)", values)?;
+        let insert = "INSERT INTO segment (first_arrival, opened_ms, closes_ms) VALUES (?1, ?2, ?3)";
+        self.connection.execute(insert, [arrival, now_ms, closes_ms].map(u64::cast_signed))?;
         self.segments.insert(arrival, SegmentTable::new(arrival, now_ms, closes_ms));
         self.segment_bytes = 0;
         Ok(())
     }
 
-    /// Makes the newest segment take no further event. A clock that was set back cannot date it before its opening.
+    /// Sets the newest segment's closing time to now, or to its opening time if the clock has been set back.
     fn close_newest_segment(&mut self, now_ms: u64) -> rusqlite::Result<()> {
         let Some((first, newest)) = self.segments.iter_mut().next_back() else { return Ok(()) };
         newest.closes_ms = now_ms.max(newest.opened_ms);

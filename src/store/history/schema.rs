@@ -13,7 +13,9 @@ pub(super) const PAGE_BYTES: u64 = 8192;
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never change a released migration. Add another.
-const MIGRATIONS: &[&str] = &["
+const MIGRATIONS: &[&str] = &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0"];
+
+const TABLES: &str = "
     CREATE TABLE state (
         last_arrival INTEGER NOT NULL,
         removed_until INTEGER NOT NULL,
@@ -32,9 +34,7 @@ const MIGRATIONS: &[&str] = &["
         began_after INTEGER NOT NULL,
         is_imported INTEGER NOT NULL
     ) STRICT;
-    CREATE TABLE segment (
-        first_arrival INTEGER PRIMARY KEY, opened_ms INTEGER NOT NULL, closes_ms INTEGER NOT NULL
-    ) STRICT;
+    CREATE TABLE segment (first_arrival INTEGER PRIMARY KEY, closes_ms INTEGER NOT NULL) STRICT;
     CREATE TABLE session (
         id INTEGER PRIMARY KEY,
         name TEXT NOT NULL UNIQUE,
@@ -64,7 +64,7 @@ const MIGRATIONS: &[&str] = &["
         time_ms INTEGER NOT NULL,
         PRIMARY KEY (session, epoch, seq, arrival)
     ) STRICT, WITHOUT ROWID;
-"];
+";
 
 /// The columns of a segment's table, which is named `event_` and its first arrival number.
 pub(super) const SEGMENT_COLUMNS: &str = "(

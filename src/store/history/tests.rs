@@ -176,9 +176,9 @@ fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
     let open = || HistoryDatabase::open(&directory.0, LIMITS);
     let database = open().unwrap();
     assert!(matches!(open(), Err(StoreError::Locked(..))));
-    database.connection.pragma_update(None, "user_version", 2).unwrap();
+    database.connection.pragma_update(None, "user_version", 3).unwrap();
     drop(database);
-    assert!(matches!(open(), Err(StoreError::Newer(_, 2, 1))));
+    assert!(matches!(open(), Err(StoreError::Newer(_, 3, 2))));
     let (file, damaged) = (directory.0.join(HISTORY_FILE), vec![b'x'; 20_000]);
     fs::remove_dir_all(&directory.0).and_then(|()| fs::create_dir(&directory.0)).unwrap();
     fs::write(&file, &damaged).unwrap();
@@ -334,4 +334,17 @@ fn a_clock_that_is_set_back_for_a_while_expires_nothing_early() {
         });
         assert_eq!(removed, [0, 0, 1], "stored with an age limit of {age:?}");
     }
+}
+
+#[test]
+fn schema_1_is_migrated_with_its_events() {
+    let directory = TemporaryDirectory::new();
+    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    append(&mut database, "s", 1, "abc", 1000).unwrap();
+    database.connection.execute_batch("ALTER TABLE segment DROP COLUMN opened_ms; PRAGMA user_version = 1").unwrap();
+    drop(database);
+    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    append(&mut database, "s", 2, "abc", 2000).unwrap();
+    database.enforce_limits(2000).unwrap();
+    assert_eq!(scanned(&database, (0, 2)), Ok(vec![Some(1), Some(2)]));
 }

@@ -92,3 +92,27 @@ fn an_emptied_database_gets_a_warning_or_is_refused() {
     assert!(String::from_utf8(backup.stderr).unwrap().contains("is damaged") && !backup.status.success());
     assert!(fs::read(&log).unwrap() == logged);
 }
+
+/// A power failure takes the files back to an earlier state, although consumers have seen later events.
+#[test]
+fn a_cursor_gets_a_gap_if_a_power_failure_loses_an_event_that_it_covers() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[]);
+    relay.publish(&numbered("s", 0..2));
+    let before_loss = cursor_now(&relay);
+    relay.signal("STOP");
+    let earlier = scratch_directory("earlier");
+    for name in ["history.db", "history.db-wal"] {
+        fs::copy(directory.join(name), earlier.join(name)).unwrap();
+    }
+    relay.signal("CONT");
+    relay.publish(&numbered("s", 2..4));
+    let after_loss = cursor_now(&relay);
+    relay.kill();
+    let relay = start(&earlier, 3, &[]);
+    let later = numbered("s", 4..9);
+    relay.publish(&later);
+    assert_eq!(with_gaps(CursorStream::resume(&relay, "{}", &before_loss)), later);
+    let received = with_gaps(CursorStream::resume(&relay, "{}", &after_loss));
+    assert!(received[0] == "gap" && received.ends_with(&later), "{received:?}");
+}
