@@ -21,7 +21,7 @@ use palette::{BACKGROUND, FAINT, GRID, MAIN, OTHER, TEXT};
 
 /// Draw the results of `perf/compare` as an SVG chart.
 #[derive(Debug, Parser)]
-#[command(name = "aep-chart", after_help = "Example:\n  aep-chart perf/results/compare.json chart.svg")]
+#[command(name = "aep-chart", after_help = "Example:\n  aep-chart results/compare.json chart.svg")]
 struct Arguments {
     /// JSON results written by `perf/compare`
     #[arg(default_value = "perf/results/compare.json")]
