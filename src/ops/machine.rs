@@ -74,9 +74,20 @@ fn descriptors() -> u64 {
 /// Returns the available bytes, ignoring limits that cannot be read.
 fn memory() -> u64 {
     let space = rlimit::Resource::AS.get_soft().unwrap_or(u64::MAX);
-    let installed = read_sysctl("hw.memsize").or_else(|| installed(&read_proc("meminfo")?)).unwrap_or(u64::MAX);
+    let installed = read_proc("meminfo").and_then(|text| installed(&text)).or_else(kernel_memory).unwrap_or(u64::MAX);
     let groups = read_proc("self/cgroup").unwrap_or_default();
     space.min(installed).min(group_limit(&groups, |file| fs::read_to_string(Path::new(CONTROL_GROUPS).join(file)).ok()))
+}
+
+/// Asks the kernel for the installed bytes. Linux needs this if `/proc` is missing or restricted, as in a chroot.
+fn kernel_memory() -> Option<u64> {
+    cfg_select! {
+        target_os = "linux" => {
+            let system = rustix::system::sysinfo();
+            u64::try_from(u128::from(system.totalram) * u128::from(system.mem_unit)).ok()
+        }
+        _ => { read_sysctl("hw.memsize") }
+    }
 }
 
 /// Returns `MemTotal` in bytes.

@@ -60,3 +60,12 @@ fn a_waiting_publisher_does_not_keep_a_relay_from_binding_in_tmp() {
     fs::remove_file(socket).unwrap();
     assert!(has_waited, "the relay started only after the publisher had given up");
 }
+
+#[test]
+fn the_default_limits_fit_the_installed_memory_with_or_without_proc() {
+    let number_after = |text: &str, name: &str| text.split_once(name)?.1.split_whitespace().next()?.parse::<u64>().ok();
+    let installed_mib = number_after(&fs::read_to_string("/proc/meminfo").unwrap(), "MemTotal:").unwrap() >> 10;
+    let relay = Relay::start(|options| _ = options.env("AEP_LOG", "info"));
+    wait_until("the start is logged", || relay.stderr().contains("features="));
+    assert!(number_after(&relay.stderr(), "memory_mib=").unwrap() < installed_mib, "{}", relay.stderr());
+}
