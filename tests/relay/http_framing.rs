@@ -544,7 +544,7 @@ fn dribble(relay: &Relay, start: &str, bytes: &str) -> Response {
             break;
         }
         // `peek` leaves the answer for the client.
-        match socket.peek(&mut [0]) {
+        match uninterrupted(|| socket.peek(&mut [0])) {
             Ok(_) => break,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
             Err(error) => panic!("the connection broke: {error}"),

@@ -368,7 +368,7 @@ fn a_service_manager_is_told_of_start_reload_and_end() {
     let expect = |what: &str| {
         let mut told = [0; 512];
         let mut messages = (0..60).map(|_| {
-            let bytes = manager.recv(&mut told).unwrap();
+            let bytes = uninterrupted(|| manager.recv(&mut told)).unwrap();
             String::from_utf8_lossy(&told[..bytes]).into_owned()
         });
         assert!(messages.any(|message| message.contains(what)), "{what}");

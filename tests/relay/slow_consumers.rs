@@ -287,7 +287,7 @@ fn has_more(http: &mut Http) -> bool {
     }
     let stream = http.stream();
     stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    let more = match stream.peek(&mut [0]) {
+    let more = match uninterrupted(|| stream.peek(&mut [0])) {
         Ok(count) => count > 0,
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => false,
         Err(error) => panic!("the connection broke: {error}"),

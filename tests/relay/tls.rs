@@ -141,7 +141,7 @@ fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
     }
     relay.signal("CONT");
     for newcomer in &newcomers {
-        assert_eq!(newcomer.sock.peek(&mut [0]).unwrap(), 1);
+        assert_eq!(uninterrupted(|| newcomer.sock.peek(&mut [0])).unwrap(), 1);
     }
     let turns = relay.metric("turns", "") - turns_before;
     assert!(turns >= 20, "{HANDSHAKES} handshakes took only {turns} iterations");

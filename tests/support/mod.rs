@@ -30,5 +30,5 @@ pub use relay::{Options, Relay, data_directory};
 pub use scratch::{damage_file, scratch, scratch_directory, system_scratch};
 pub use skip::{shared_file, skip};
 pub use sse::{Message, Sse};
-pub use wait::{DEADLINE, wait_until};
+pub use wait::{DEADLINE, uninterrupted, wait_until};
 pub use websocket::{Frame, KEY, Ws, frame_bytes, opcode, tungstenite_client, upgrade_request};

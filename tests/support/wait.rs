@@ -1,5 +1,6 @@
 //! Waiting: for a condition, with a deadline, never for a guessed time.
 
+use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,5 +20,15 @@ pub fn wait_within(timeout: Duration, what: &str, mut condition: impl FnMut() ->
     while !condition() {
         assert!(Instant::now() < end, "did not happen within {timeout:?}: {what}");
         thread::park_timeout(Duration::from_millis(5));
+    }
+}
+
+/// Repeats a read that a signal has interrupted. The kernel does not restart one on a socket with a timeout.
+pub fn uninterrupted<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
     }
 }

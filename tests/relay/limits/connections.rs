@@ -224,7 +224,7 @@ fn slow_requests_time_out_while_other_clients_are_served() {
 /// Returns the received text, which is empty after a close, or `None` if nothing has arrived.
 fn answer_of(stream: &mut TcpStream) -> Option<String> {
     let mut bytes = [0; 4096];
-    match stream.read(&mut bytes) {
+    match uninterrupted(|| stream.read(&mut bytes)) {
         Ok(count) => Some(String::from_utf8_lossy(&bytes[..count]).into_owned()),
         Err(error) if error.kind() == ErrorKind::WouldBlock => None,
         Err(error) => panic!("cannot read the response: {error}"),
