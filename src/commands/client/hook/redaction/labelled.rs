@@ -26,7 +26,7 @@ const PAIR_FLAGS: &str = "-H --header -e --env -pass -passin -passout -password"
 /// Programs whose operands often have the form `NAME:NAME`: branches, images, volumes, tasks and remote files.
 const PAIR_PROGRAMS: &str = "artisan bun composer docker git gradle gradlew kubectl make mvn nerdctl npm nx pnpm podman \
     rails rake rclone rsync scp sftp task yarn";
-/// A label this far from the end of a masked value cannot extend the mask. Skipping it avoids a quadratic search.
+/// A masked label this far from the end of a value cannot extend the mask. Skipping it avoids a quadratic search.
 const OVERLAP_BYTES_MAX: usize = 512;
 
 pub(super) fn find(parts: &mut MaskedParts<'_>) {
@@ -45,7 +45,7 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
         let length = if byte.is_ascii() { run_length(&text[at..], "_.-") } else { 0 };
         if length == 0 {
             search.pass(at);
-        } else if at + OVERLAP_BYTES_MAX >= masked_end {
+        } else if at + OVERLAP_BYTES_MAX >= masked_end || !search.values.has_masked(at) {
             let word = LabelWord { name: &text[at..at + length], start: at, end: at + length };
             masked_end = masked_end.max(search.read(word).unwrap_or(0));
         }

@@ -38,6 +38,13 @@ fn assert_masks(kind: TextKind, is_doubtful: Option<bool>, cases: &[&str]) {
 }
 
 #[test]
+fn a_secret_in_a_visible_part_of_a_long_masked_value_is_masked() {
+    let long = "a".repeat(600);
+    assert_masks(TextKind::Command, None, &[&format!("TOKEN=$(DB_PASSWORD=«x» login {long})«y» run")]);
+    assert_masks(TextKind::Prose, None, &[&format!("password: |\n  «x» # TOKEN=«y»\n  «{long}»")]);
+}
+
+#[test]
 fn everyday_commands_lose_only_their_secrets() {
     let cases = [
         "SECRET_KEY=«x» PGPASSWORD=«y» STRIPE_KEY=«z» DB_PASSWORD_2=«w» ./deploy.sh",

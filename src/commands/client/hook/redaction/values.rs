@@ -31,11 +31,18 @@ pub(super) struct ValueMasker<'a, 'b> {
     parts: &'b mut MaskedParts<'a>,
     /// The masks of the earlier rules, which have already been judged.
     earlier: Vec<(Range<usize>, &'static str)>,
+    /// Whether each byte of the text belongs to a masked value.
+    masked: Vec<bool>,
 }
 
 impl<'a, 'b> ValueMasker<'a, 'b> {
     pub(super) fn new(parts: &'b mut MaskedParts<'a>) -> Self {
-        Self { earlier: parts.joined(), parts }
+        Self { earlier: parts.joined(), masked: vec![false; parts.text().len()], parts }
+    }
+
+    /// Returns whether a byte belongs to a masked value. A substitution within a value does not.
+    pub(super) fn has_masked(&self, at: usize) -> bool {
+        self.masked[at]
     }
 
     pub(super) fn parts(&self) -> &MaskedParts<'a> {
@@ -64,6 +71,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             self.parts
                 .doubt_if(is_doubtful || is_visible || (!is_judged && (has_shell_syntax(value) || may_hide_setting)));
             self.parts.mask(piece.clone());
+            self.masked[piece.clone()].fill(true);
         }
         pieces.last().map(|piece| piece.end)
     }
