@@ -50,7 +50,8 @@ impl FuzzedHistory {
     fn apply(&mut self, line: &[u8]) -> HistoryResult<()> {
         let name = |session: u8| SESSIONS[usize::from(session) % SESSIONS.len()];
         match *line {
-            [b'a', session, position, ref json @ ..] => {
+            // No event is empty, and erasure relies on that.
+            [b'a', session, position, ref json @ ..] if !json.is_empty() => {
                 let seq = if position == u8::MAX { i64::MAX } else { i64::from(position % 64) };
                 let position = (position != b'-').then_some((i64::from(position / 64), seq));
                 let (session, identity) = (name(session), self.appended.len() as i64);
