@@ -39,6 +39,7 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
         is_program_doubtful: false,
         takes_pairs: false,
         previous: "",
+        last_block: (0, None),
     };
     let (mut at, mut masked_end) = (0, 0);
     while let Some(byte) = text.as_bytes().get(at) {
@@ -72,6 +73,8 @@ struct LabelSearch<'a, 'b> {
     /// Whether the current command has one of the [`PAIR_PROGRAMS`].
     takes_pairs: bool,
     previous: &'a str,
+    /// Where the last scan of indented lines stopped, and the end of its last mask.
+    last_block: (usize, Option<usize>),
 }
 
 impl<'a> LabelSearch<'a, '_> {
@@ -298,8 +301,10 @@ impl<'a> LabelSearch<'a, '_> {
     fn indented_lines(&mut self, word: LabelWord<'_>, line_end: usize) -> Option<usize> {
         let indentation = |line: &str| line.len() - line.trim_start_matches([' ', '\t', '+']).len();
         let outer = indentation(self.values.parts().line_before(word.start));
-        let (mut at, mut end) = (line_end, None);
-        for line in self.text[line_end..].split_inclusive('\n') {
+        // A label within the last block continues its scan. Starting again would take quadratic time.
+        let (scanned, masked) = self.last_block;
+        let (mut at, mut end) = (line_end.max(scanned), masked.filter(|end| *end > line_end));
+        for line in self.text[at..].split_inclusive('\n') {
             let (start, value) = (at + indentation(line), line[indentation(line)..].trim_end());
             if at > line_end && !value.is_empty() {
                 let is_setting = value.ends_with(':') || value.contains(": ") || value.contains(" = ");
@@ -311,6 +316,7 @@ impl<'a> LabelSearch<'a, '_> {
             }
             at += line.len();
         }
+        self.last_block = (at, end);
         end
     }
 

@@ -305,6 +305,15 @@ fn a_long_run_of_labels_is_masked_to_its_end() {
     assert_masks(TextKind::Command, Some(true), &[&format!("token=«./{}» run", "a/".repeat(1000))]);
 }
 
+/// Scanning the block again for each label would take many minutes.
+#[test]
+fn a_block_that_follows_many_labels_is_masked() {
+    for line in [" x\n", " *\n"] {
+        let masked = redact(&format!("{}\n{} x", "token=|\r".repeat(3000), line.repeat(8000)), TextKind::Prose).text;
+        assert!(masked.ends_with(SECRET) && !masked.contains('x'), "{line}");
+    }
+}
+
 #[test]
 fn a_mask_that_may_cover_a_program_or_target_is_doubtful() {
     let cases = [
