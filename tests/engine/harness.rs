@@ -211,7 +211,7 @@ impl Client {
     /// One read into the buffer; false at the end of the connection, which must not be a reset.
     fn fill(&mut self) -> bool {
         let mut bytes = [0; 64 << 10];
-        let count = self.stream.read(&mut bytes).unwrap();
+        let count = crate::wait::uninterrupted(|| self.stream.read(&mut bytes)).unwrap();
         self.buffer.extend_from_slice(&bytes[..count]);
         count > 0
     }

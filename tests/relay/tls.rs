@@ -170,7 +170,7 @@ fn records_and_handshake_messages_may_be_split_anywhere() {
             if !client.conn.is_handshaking() {
                 break;
             }
-            assert_ne!(client.conn.read_tls(&mut client.sock).unwrap(), 0);
+            assert_ne!(uninterrupted(|| client.conn.read_tls(&mut client.sock)).unwrap(), 0);
             client.conn.process_new_packets().unwrap();
         }
         assert!(rest(client).starts_with("HTTP/1.1 200 "));
