@@ -39,7 +39,7 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
         is_program_doubtful: false,
         takes_pairs: false,
         previous: "",
-        last_block: (0, None),
+        block_end: 0,
     };
     let (mut at, mut masked_end) = (0, 0);
     while let Some(byte) = text.as_bytes().get(at) {
@@ -73,8 +73,8 @@ struct LabelSearch<'a, 'b> {
     /// Whether the current command has one of the [`PAIR_PROGRAMS`].
     takes_pairs: bool,
     previous: &'a str,
-    /// Where the last scan of indented lines stopped, and the end of its last mask.
-    last_block: (usize, Option<usize>),
+    /// Where the last scan of indented lines stopped.
+    block_end: usize,
 }
 
 impl<'a> LabelSearch<'a, '_> {
@@ -302,8 +302,7 @@ impl<'a> LabelSearch<'a, '_> {
         let indentation = |line: &str| line.len() - line.trim_start_matches([' ', '\t', '+']).len();
         let outer = indentation(self.values.parts().line_before(word.start));
         // A label within the last block continues its scan. Starting again would take quadratic time.
-        let (scanned, masked) = self.last_block;
-        let (mut at, mut end) = (line_end.max(scanned), masked.filter(|end| *end > line_end));
+        let (mut at, mut end) = (line_end.max(self.block_end), None);
         for line in self.text[at..].split_inclusive('\n') {
             let (start, value) = (at + indentation(line), line[indentation(line)..].trim_end());
             if at > line_end && !value.is_empty() {
@@ -316,7 +315,7 @@ impl<'a> LabelSearch<'a, '_> {
             }
             at += line.len();
         }
-        self.last_block = (at, end);
+        self.block_end = at;
         end
     }
 

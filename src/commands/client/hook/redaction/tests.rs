@@ -315,6 +315,14 @@ fn a_block_that_follows_many_labels_is_masked() {
 }
 
 #[test]
+fn a_label_within_a_block_still_masks_its_next_line() {
+    for text in ["secret: |\n  password:\rhunter2\n  more", "token:\n  \"abc\npassword:\n\"correct hunter2\""] {
+        let masked = redact(text, TextKind::Prose).text;
+        assert!(!masked.contains("hunter2"), "{masked:?}");
+    }
+}
+
+#[test]
 fn a_mask_that_may_cover_a_program_or_target_is_doubtful() {
     let cases = [
         "TOKEN=«reboot»; $TOKEN",
