@@ -33,6 +33,7 @@ pub(crate) mod mail;
 pub(crate) mod owner;
 pub(crate) mod party;
 pub(crate) mod reader;
+pub(crate) mod replay;
 pub mod shared;
 #[cfg(test)]
 mod simulation;

@@ -21,6 +21,10 @@ pub struct Key {
 }
 
 impl Key {
+    pub(crate) fn new(placement: Option<Position>, arrival: u64) -> Self {
+        Self { placement, arrival }
+    }
+
     pub(crate) fn arrival(self) -> u64 {
         self.arrival
     }
@@ -88,6 +92,11 @@ impl Marks {
             marks.on_evicted(Key { placement, arrival: 0 }, sequenced);
         }
         marks
+    }
+
+    /// Returns these marks with `arrival` as the highest arrival number that the session has lost.
+    pub(crate) fn with_evicted_arrival(self, arrival: u64) -> Self {
+        Self { evicted_arrival: arrival, ..self }
     }
 
     pub(super) fn on_admitted(&mut self, position: Option<Position>) {

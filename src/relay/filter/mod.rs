@@ -13,6 +13,7 @@
 
 pub(crate) mod grants;
 pub mod index;
+pub(crate) mod partial;
 
 mod display;
 mod parse;

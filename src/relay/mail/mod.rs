@@ -20,6 +20,7 @@ pub(crate) mod notice;
 pub mod page;
 pub(crate) mod resume;
 pub mod share;
+pub(crate) mod walk;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,0 +1,56 @@
+//! Applies a filter to a group of events of which only some attributes are known, as in an index.
+
+use super::grants::GrantEntry;
+use super::{CAPTURES_ALL, Filter, SEVERITIES_ALL, contains_text};
+use crate::relay::event::Attribute;
+
+/// The attributes that all events of a group share. `None` stands for any value.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct KnownAttributes<'a> {
+    pub(crate) session: Option<&'a str>,
+    pub(crate) kind: Option<&'a str>,
+    pub(crate) agent: Option<&'a str>,
+}
+
+/// Which events of a group match. The order makes `min` a conjunction and `max` a disjunction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum GroupMatch {
+    None,
+    Unknown,
+    All,
+}
+
+impl GroupMatch {
+    fn of(value: Option<&str>, is_allowed: impl FnOnce(&str) -> bool) -> Self {
+        value.map_or(Self::Unknown, |value| if is_allowed(value) { Self::All } else { Self::None })
+    }
+}
+
+impl Filter {
+    /// Returns which events with these attributes satisfy the filter and its grants.
+    pub(crate) fn matches_group(&self, known: KnownAttributes<'_>) -> GroupMatch {
+        let has_other_rules = self.severities != SEVERITIES_ALL
+            || self.captures != CAPTURES_ALL
+            || self.epochs.is_some()
+            || !self.extensions.is_empty();
+        let others = if has_other_rules { GroupMatch::Unknown } else { GroupMatch::All };
+        let kind = self.kinds.as_ref().map(|any| GroupMatch::of(known.kind, |kind| any.contains(kind)));
+        let texts = self.texts.iter().map(|(attribute, any)| {
+            let value = match attribute {
+                Attribute::Session => known.session,
+                Attribute::Agent => known.agent,
+                _ => None,
+            };
+            GroupMatch::of(value, |value| contains_text(any, value))
+        });
+        let granted = self.grants.as_ref().map(|grants| {
+            grants.entries().iter().map(|entry| match_grant(entry, known)).max().unwrap_or(GroupMatch::None)
+        });
+        texts.chain(kind).chain(granted).fold(others, GroupMatch::min)
+    }
+}
+
+fn match_grant(entry: &GrantEntry, known: KnownAttributes<'_>) -> GroupMatch {
+    let session = entry.sessions.as_ref().map(|any| GroupMatch::of(known.session, |name| any.contains(name)));
+    entry.filter.matches_group(known).min(session.unwrap_or(GroupMatch::All))
+}
