@@ -7,7 +7,7 @@ use crate::events;
 use crate::nats::{Nats, TOKEN, relay};
 use crate::support::{Relay, wait_until};
 
-fn client(relay: &Relay, arguments: &[&str]) -> Command {
+pub fn client(relay: &Relay, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
     command.env_clear().env("AEP_TOKEN", TOKEN).args(arguments).arg(format!("--url=http://{}", relay.address()));
     command

@@ -12,8 +12,10 @@ mod failures;
 mod faults;
 mod limits;
 mod losses;
+mod model;
 mod nats;
 mod operation;
+mod random;
 mod rewinds;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]

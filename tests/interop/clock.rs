@@ -6,66 +6,25 @@
 //! shows it: a preload that did not reach the process fails its test. One core serves everything here, so whoever has
 //! an answer from behind a step knows that every deadline which the step might have ended has been looked at.
 
-use std::path::PathBuf;
+use std::thread;
 use std::time::{Duration, SystemTime};
-use std::{fs, thread};
 
 use serde_json::{Value, json};
 
+use crate::support::clock::Clock;
 use crate::support::*;
-use crate::tool;
 
 /// The steps, as distances from the real time in seconds: an hour forward, then two back.
 const STEPS: [i64; 2] = [3600, -3600];
 /// Half of the smallest step: the faked time is nearer to what was set than to anything else.
 const TOLERANCE: Duration = Duration::from_secs(1800);
 
-/// The wall clock of one relay.
-struct Clock {
-    library: PathBuf,
-    directory: PathBuf,
-}
-
 impl Clock {
-    /// A clock that is right, if the machine has the library.
-    #[track_caller]
-    fn new() -> Option<Self> {
-        let Some(library) = library() else {
-            tool::skip("libfaketime");
-            return None;
-        };
-        let clock = Self { library, directory: crate::support::scratch("clock") };
-        fs::create_dir_all(&clock.directory).expect("a directory for the clock");
-        clock.set(0);
-        Some(clock)
-    }
-
-    fn file(&self) -> PathBuf {
-        self.directory.join("offset")
-    }
-
-    /// The file is replaced, not written to: the relay reads it at any moment.
-    fn set(&self, offset: i64) {
-        let next = self.directory.join("next");
-        fs::write(&next, format!("{offset:+}\n")).expect("the clock can be written");
-        fs::rename(&next, self.file()).expect("the clock can be set");
-    }
-
     /// A relay on one core that runs by this clock.
     #[track_caller]
     fn start(&self, configure: impl FnOnce(&mut Options)) -> Relay {
         let relay = Relay::start(|options| {
-            options
-                .env("LD_PRELOAD", self.library.display())
-                .env("FAKETIME_TIMESTAMP_FILE", self.file().display())
-                .env("FAKETIME_NO_CACHE", 1)
-                .env("FAKETIME_DISABLE_SHM", 1)
-                // The name of the setting, and what older versions call it.
-                .env("FAKETIME_DONT_FAKE_MONOTONIC", 1)
-                .env("DONT_FAKE_MONOTONIC", 1)
-                .env("AEP_CORES", 1)
-                .env("AEP_LOG", "aep_relay::engine=debug");
-            configure(options);
+            configure(self.preload(options).env("AEP_CORES", 1).env("AEP_LOG", "aep_relay::engine=debug"));
         });
         await_time(&relay, 0);
         relay
@@ -77,18 +36,6 @@ impl Clock {
         self.set(offset);
         await_time(relay, offset);
     }
-}
-
-impl Drop for Clock {
-    fn drop(&mut self) {
-        let _left_behind = fs::remove_dir_all(&self.directory);
-    }
-}
-
-/// The library in the place where Debian's `faketime` has it; the one for programs with threads.
-fn library() -> Option<PathBuf> {
-    let directories = fs::read_dir("/usr/lib").ok()?.filter_map(Result::ok);
-    directories.map(|entry| entry.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.is_file())
 }
 
 /// Requests until the line that the end of a connection is logged with shows this distance from the real time.
@@ -279,7 +226,7 @@ fn pacing_neither_freezes_nor_lets_a_burst_through() {
 fn deliveries_are_given_up_in_their_time() {
     let Some(clock) = Clock::new() else { return };
     let relay = clock.start(|options| {
-        options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", clock.directory.join("data").display());
+        options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", scratch("clock-data").display());
     });
     let _stream = Sse::open(&relay, "/aep/events");
     let post = |id: &str, kind: &str, payload: Value, ack_timeout_ms: u64| {

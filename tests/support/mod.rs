@@ -4,6 +4,8 @@
 //! decoders cannot err together. Every read has a deadline; a missing answer fails its test instead of hanging it.
 
 mod certificate;
+#[allow(dead_code, reason = "only some suites set the clock")]
+pub mod clock;
 mod event;
 mod flock;
 pub mod http;

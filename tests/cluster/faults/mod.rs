@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::is_ready;
 use crate::nats::{Link, Nats, configure, relay};
+use crate::random::{Random, setting};
 use crate::support::Relay;
 use clients::Workload;
 
@@ -80,14 +81,10 @@ fn seeded_faults_with_three_nats_servers_lose_and_reorder_nothing_and_repeat_no_
 /// Applies `faults` in turn under load, each once by default, and then checks every relay's history.
 fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<Link>], fleet: &mut Fleet) {
     use Fault::*;
-    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     let cycle = faults.len() as u64;
     let (rounds, seed): (u64, u64) = (setting("CLUSTER_ROUNDS", cycle), setting("CLUSTER_SEED", 1));
-    let mut state = seed;
-    let mut random = |below: u64| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) % below
-    };
+    let mut generator = Random::new(seed);
+    let mut random = |limit| generator.below(limit);
     let mut workload = fleet.workload();
     for (round, fault) in (0..rounds).zip(faults.iter().cycle()) {
         fleet.await_recovery(&mut workload);

@@ -1,0 +1,195 @@
+//! Compares a relay's answers with the model's.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
+use serde_json::Value;
+
+use super::feed::{Item, position};
+use super::operation::{Listing, Position, Start, Subscription};
+use super::reference::{Model, Notice, Record};
+
+/// The error describes the first difference.
+pub type Verdict = Result<(), String>;
+
+pub fn same<T: PartialEq + Debug>(what: &str, relay: T, model: T) -> Verdict {
+    if relay == model { Ok(()) } else { Err(format!("{what}:\nrelay: {relay:?}\nmodel: {model:?}")) }
+}
+
+fn check_notice(what: &str, was_sent: bool, notice: Notice) -> Verdict {
+    if notice.allows(was_sent) { Ok(()) } else { Err(format!("{what} is {notice:?}, but sent is {was_sent}")) }
+}
+
+/// Describes an event briefly. The checksum makes a comparison of labels cover the whole text.
+fn label(text: &str) -> String {
+    let event: Value = serde_json::from_str(text).unwrap();
+    let place = position(&event).map_or("-".to_owned(), |(epoch, seq)| format!("{epoch}:{seq}"));
+    let [session, id] = ["session", "id"].map(|name| event[name].as_str().unwrap());
+    format!("{session} {place} #{id} {:08x}", crc32fast::hash(text.as_bytes()))
+}
+
+/// Returns the label that a record has after it was parsed as part of a page.
+fn page_label(record: &Record) -> String {
+    label(&serde_json::from_str::<Value>(&record.text).unwrap().to_string())
+}
+
+/// Returns the session and text of each event.
+pub fn events(items: &[Item]) -> impl Iterator<Item = (&str, &str)> {
+    items.iter().filter_map(|item| match item {
+        Item::Event { session, text } => Some((&**session, &**text)),
+        _ => None,
+    })
+}
+
+/// The model's answer to a subscription.
+pub struct ExpectedReplay<'a> {
+    events: Vec<&'a Record>,
+    has_session_order: bool,
+    repeatable: Vec<&'a Record>,
+    gap: (Notice, &'static str),
+    exhausted: BTreeMap<&'a str, (Notice, Option<Position>)>,
+}
+
+impl<'a> ExpectedReplay<'a> {
+    /// Computes the answer. `cursor` is the place of [`Start::Cursor`], or `None` if the relay cannot know it.
+    pub fn new(model: &'a Model, Subscription { view, start, .. }: &'a Subscription, cursor: Option<usize>) -> Self {
+        let mut expected = Self {
+            events: Vec::new(),
+            has_session_order: matches!(start, Start::FromAll | Start::Unspecified),
+            repeatable: Vec::new(),
+            gap: (Notice::Forbidden, "evicted"),
+            exhausted: BTreeMap::new(),
+        };
+        let is_wanted = |record: &&Record| !record.is_lost && view.matches(&record.event);
+        match (start, cursor) {
+            (Start::Positions(positions), _) => {
+                for (session, from) in positions {
+                    let mut events = model.held(session);
+                    events.retain(|record| is_wanted(record) && record.is_after(*from));
+                    let notice = model.exhausted(view.token, session, *from, !events.is_empty());
+                    expected.exhausted.insert(session, (notice, model.earliest(session, *from)));
+                    expected.events.extend(events);
+                }
+            }
+            (Start::Cursor(_), Some(cursor)) => {
+                expected.events = model.after(cursor).filter(is_wanted).collect();
+                expected.repeatable = model.repeatable(cursor).filter(is_wanted).collect();
+                expected.gap.0 = model.gap(view, cursor);
+            }
+            _ => {
+                expected.events = model.sessions().iter().flat_map(|name| model.held(name)).filter(is_wanted).collect()
+            }
+        }
+        match (start, cursor) {
+            (Start::Cursor(_), None) => expected.gap = (Notice::Required, "unknown-cursor"),
+            (Start::CursorStart, _) => expected.repeatable = model.repeatable(0).filter(is_wanted).collect(),
+            _ => {}
+        }
+        expected
+    }
+
+    /// Returns whether a replay whose end is not marked has delivered as much as it must.
+    pub fn is_covered_by(&self, items: &[Item]) -> bool {
+        let is_told =
+            |name| items.iter().any(|item| matches!(item, Item::Exhausted { session, .. } if session == name));
+        events(items).count() >= self.events.len()
+            && self.exhausted.iter().all(|(name, (notice, _))| *notice != Notice::Required || is_told(name))
+    }
+
+    pub fn check(&self, items: &[Item]) -> Verdict {
+        self.check_events(items)?;
+        self.check_gap(items)?;
+        self.check_exhausted(items)
+    }
+
+    /// Checks a replay that may leave events out.
+    pub fn check_subset(&self, items: &[Item]) -> Verdict {
+        let unexpected = events(items).filter(|(_, text)| self.events.iter().all(|record| record.text != *text));
+        same("unexpected events", unexpected.map(|(_, text)| label(text)).collect(), Vec::new())
+    }
+
+    pub fn check_events(&self, items: &[Item]) -> Verdict {
+        let mut model: Vec<_> = self.events.iter().map(|record| (&*record.event.session, &*record.text)).collect();
+        let mut relay: Vec<_> = events(items).collect();
+        for record in &self.repeatable {
+            let is_copy = |(_, text): &(&str, &str)| *text == record.text;
+            if relay.iter().copied().filter(is_copy).count() > model.iter().copied().filter(is_copy).count() {
+                relay.remove(relay.iter().rposition(is_copy).unwrap());
+            }
+        }
+        if !self.has_session_order {
+            relay.sort_by_key(|(session, _)| *session);
+            model.sort_by_key(|(session, _)| *session);
+        }
+        let equal = relay.iter().zip(&model).take_while(|(one, other)| one == other).count();
+        let rest =
+            |events: &[(&str, &str)]| events[equal..].iter().take(8).map(|(_, text)| label(text)).collect::<Vec<_>>();
+        same(&format!("the events after the first {equal}"), rest(&relay), rest(&model))
+    }
+
+    pub fn check_gap(&self, items: &[Item]) -> Verdict {
+        let (notice, reason) = self.gap;
+        let Some(index) = items.iter().rposition(|item| matches!(item, Item::Gap(_))) else {
+            return check_notice("gap", false, notice);
+        };
+        check_notice("gap", true, notice)?;
+        same("the gap", &items[index], &Item::Gap(reason.to_owned()))?;
+        same("items before the gap", items[..index].iter().filter(|item| !matches!(item, Item::Cursor(_))).count(), 0)
+    }
+
+    fn check_exhausted(&self, items: &[Item]) -> Verdict {
+        let mut unsent = self.exhausted.clone();
+        for (index, item) in items.iter().enumerate() {
+            let Item::Exhausted { session, earliest } = item else { continue };
+            let what = format!("replay-exhausted for {session}");
+            let (notice, expected) = unsent.remove(&**session).ok_or(format!("{what} is repeated or not asked for"))?;
+            check_notice(&what, true, notice)?;
+            same(&what, *earliest, expected.unwrap_or(*earliest))?;
+            same(
+                &format!("events before {what}"),
+                events(&items[..index]).filter(|(name, _)| name == session).count(),
+                0,
+            )?;
+        }
+        unsent
+            .iter()
+            .try_for_each(|(name, (notice, _))| check_notice(&format!("replay-exhausted for {name}"), false, *notice))
+    }
+}
+
+/// Checks all pages of a `/history` request.
+pub fn check_pages(model: &Model, listing: &Listing, pages: &[Value]) -> Verdict {
+    let member = if listing.session.is_some() { "events" } else { "sessions" };
+    let lists: Vec<_> = pages.iter().map(|page| page[member].as_array().unwrap()).collect();
+    same("pages above the limit", lists.iter().filter(|list| list.len() > listing.limit).count(), 0)?;
+    let matching = |session: &str| {
+        let mut records = model.held(session);
+        records.retain(|record| listing.limit > 0 && listing.matches(&record.event));
+        records
+    };
+    let Some(session) = &listing.session else {
+        let relay = lists.into_iter().flatten().map(|entry| {
+            (entry["events"].as_u64().unwrap(), label(&entry["first"].to_string()), label(&entry["latest"].to_string()))
+        });
+        let expected = model.sessions().into_iter().rev().filter_map(|session| {
+            let records = matching(&session);
+            Some((records.len() as u64, page_label(records.first()?), page_label(records.last()?)))
+        });
+        return same("the sessions", relay.collect::<Vec<_>>(), expected.collect());
+    };
+    let relay: Vec<_> = lists.into_iter().rev().flatten().map(|event| label(&event.to_string())).collect();
+    same("the events", relay, matching(session).into_iter().map(page_label).collect())?;
+    check_session_facts(model, listing, session, pages.last().unwrap())
+}
+
+fn check_session_facts(model: &Model, listing: &Listing, session: &str, oldest_page: &Value) -> Verdict {
+    let (last, evicted) = (position(&oldest_page["last"]), oldest_page["evicted"] == true);
+    if !listing.view.token.grant().allows("session", session) {
+        return same("last and evicted of a hidden session", (last, evicted), (None, false));
+    }
+    if !model.reveals(listing.view.token, session) || model.may_have_forgotten(session) {
+        return Ok(());
+    }
+    same("last", last, model.highest(session))?;
+    same("evicted", evicted, listing.limit > 0 && model.ever(session).any(|record| record.is_lost))
+}

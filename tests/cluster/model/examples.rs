@@ -1,0 +1,140 @@
+//! Single cases in which the stores must agree, at sizes or with clients that the seeded test does not have.
+
+use serde_json::Value;
+
+use super::check::events;
+use super::feed::{Feed, Item};
+use super::operation::{Start, Subscription, Transport, View};
+use super::store::{Deployment, Settings, Store};
+use crate::support::{Http, Relay, Sse, Ws, event, numbered, query, request, unplaced, wait_until};
+use crate::{after, large_events, replay};
+
+/// Starts a relay on disk, and then one on NATS.
+fn durable(settings: &Settings) -> impl Iterator<Item = Deployment> {
+    [Store::Disk, Store::Nats].into_iter().filter_map(|store| Deployment::start(store, settings))
+}
+
+fn history(relay: &Relay, parameters: &[(&str, &str)]) -> Value {
+    relay.get(&query("/history", parameters)).json()
+}
+
+#[cfg(feature = "client")]
+fn run_client(relay: &Relay, arguments: &[&str]) -> Vec<String> {
+    let output = crate::support::program::expect_success(&mut crate::clients::client(relay, arguments));
+    output.lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn a_session_that_left_memory_is_replayed_and_listed() {
+    for deployment in durable(&[]) {
+        let (relay, sent) = (&deployment.relay, numbered("s", 0..6));
+        let cursor = history(relay, &[("limit", "0")])["cursor"].take();
+        relay.publish(&sent);
+        relay.publish(&Vec::from_iter((0..501).map(|number| event(&format!("other {number}"), 0).build())));
+
+        #[cfg(feature = "client")]
+        assert_eq!(run_client(relay, &["tail", "--session=s", "--no-follow"]), sent);
+        let resume = Subscription { view: View::default(), start: Start::Cursor(0), transport: Transport::Sse };
+        let items = Feed::open(relay, &resume, cursor.as_str().unwrap(), false).read(|_| false);
+        assert_eq!(items.iter().find(|item| matches!(item, Item::Gap(_))), None);
+        assert_eq!(events(&items).count(), 507);
+        assert_eq!(history(relay, &[("limit", "1000")])["sessions"][501]["session"], "s");
+        assert_eq!(replay(relay, "all")[..6], sent);
+    }
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn pub_continues_the_numbering_of_an_expired_session() {
+    for mut deployment in durable(&[("AEP_MAX_SESSIONS", 1)]) {
+        let publish = |relay: &Relay| run_client(relay, &["pub", "--type=run.started", "--session=s"]);
+        (0..3).for_each(|_| _ = publish(&deployment.relay));
+        deployment.next_day();
+        deployment.next_day();
+        wait_until("the session leaves memory", || deployment.relay.count("sessions") == 0);
+        assert_eq!(replay(&deployment.relay, "all"), [""; 0]);
+        if deployment.store == Store::Disk {
+            deployment.restart(&[]);
+        }
+        let sent = publish(&deployment.relay);
+        assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent);
+        assert_eq!(replay(&deployment.relay, &after(&["s"], 1)), ["replay-exhausted s 0:3", &sent[0]]);
+    }
+}
+
+#[test]
+fn a_consumer_is_told_if_a_forgotten_session_starts_its_numbering_again() {
+    let Some(mut deployment) = Deployment::start(Store::Nats, &[]) else { return };
+    deployment.relay.publish(&numbered("s", 0..3));
+    deployment.next_day();
+    deployment.next_day();
+    deployment.restart(&[]);
+    deployment.relay.publish(&numbered("s", 0..1));
+    let answer = replay(&deployment.relay, &after(&["s"], 2));
+    assert!(answer.first().is_some_and(|first| first.starts_with("replay-exhausted s ")), "{answer:?}");
+}
+
+#[test]
+fn an_event_without_a_position_is_replayed_after_the_events_before_it_have_expired() {
+    for mut deployment in durable(&[("AEP_BUFFER", 1)]) {
+        deployment.relay.publish(&numbered("s", 0..3));
+        deployment.next_day();
+        let sent = [unplaced("attention.routed", "s").build(), event("s", 3).build()];
+        deployment.relay.publish(&sent);
+        deployment.next_day();
+        wait_until("the first events expire", || replay(&deployment.relay, "all") == sent);
+        assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent, "{:?}", deployment.store);
+    }
+}
+
+#[test]
+fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
+    for deployment in Store::ALL.into_iter().filter_map(|store| Deployment::start(store, &[("AEP_BUFFER", 16)])) {
+        let relay = &deployment.relay;
+        let capabilities = relay.get("/events").json()["capabilities"].take();
+        let mut socket = Ws::connect(relay);
+        socket.text(r#"{"type":"hello","versions":["0.1"]}"#);
+        assert_eq!(socket.json()["capabilities"], capabilities);
+        assert_eq!(capabilities["experimental"]["history"]["indexed"] == true, deployment.store == Store::Disk);
+
+        relay.publish(&numbered("s", 0..100));
+        let advertised = capabilities["replay"]["buffer"].as_u64().unwrap();
+        assert_eq!(replay(relay, "all").len() as u64, advertised.min(100), "{:?}", deployment.store);
+    }
+}
+
+#[test]
+fn a_read_stops_when_its_client_leaves() {
+    for deployment in durable(&[("AEP_BUFFER", 1), ("AEP_CORES", 1)]) {
+        let relay = &deployment.relay;
+        (0..200).for_each(|number| relay.publish(&large_events(&number.to_string(), 0..50, 1000)));
+        let metric = if deployment.store == Store::Disk { "history_pages" } else { "cluster_cold_reads" };
+        // No index covers this filter and no event matches it, so a read scans everything and sends nothing.
+        let filter = ("filter", r#"{"subject":"absent"}"#);
+        let count_reads_of_scan = || {
+            let first = relay.metric(metric, "");
+            assert_eq!(Sse::replay(relay, &[filter]), []);
+            relay.metric(metric, "") - first
+        };
+        let scan = count_reads_of_scan();
+        let abandon = |path, parameter| {
+            let first = relay.metric(metric, "");
+            let target = query(path, &[filter, parameter, ("access_token", relay.token().unwrap())]);
+            let mut client = Http::connect(relay);
+            client.send(request("GET", &target, &[], b""));
+            wait_until("the read begins", || relay.metric(metric, "") > first);
+        };
+        for (path, parameter) in
+            [("/stream", ("live", "0")), ("/stream", ("cursor", "start")), ("/history", ("limit", "9"))]
+        {
+            abandon(path, parameter);
+            // A read that went on would take turns with this scan, and about double the count.
+            let reads = count_reads_of_scan();
+            assert!(
+                reads < scan * 3 / 2,
+                "{:?} {path} {parameter:?}: {reads} reads, {scan} for one scan",
+                deployment.store
+            );
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Applies the same seeded operations to a relay on each store, and compares every answer with a plain model.
+//!
+//! `MODEL_SEED` and `MODEL_ROUNDS` choose the operations. `MODEL_STORE` limits the test to `memory`, `disk` or `nats`.
+//! A failure names a file that lists the operations so far.
+
+mod check;
+mod examples;
+mod feed;
+mod operation;
+mod reference;
+mod run;
+mod script;
+mod store;
+
+use std::thread;
+
+use crate::random::setting;
+use store::{Deployment, Store};
+
+#[test]
+fn every_store_answers_like_the_model() {
+    let operations = script::generate(setting("MODEL_SEED", 1), setting("MODEL_ROUNDS", 8));
+    let chosen = std::env::var("MODEL_STORE").ok();
+    let mut stores = Store::ALL.to_vec();
+    stores.retain(|store| chosen.as_ref().is_none_or(|name| format!("{store:?}").eq_ignore_ascii_case(name)));
+    assert!(!stores.is_empty(), "MODEL_STORE must be memory, disk or nats");
+    thread::scope(|scope| {
+        for store in stores {
+            let Some(deployment) = Deployment::start(store, &run::settings(store, script::FIRST_SHAPE)) else {
+                continue;
+            };
+            scope.spawn(|| run::run(deployment, &operations));
+        }
+    });
+}

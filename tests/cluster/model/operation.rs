@@ -1,0 +1,184 @@
+//! The events, requests and faults that the test is made of.
+
+use serde_json::{Value, json};
+
+use crate::support::unplaced;
+
+/// An epoch and a sequence number.
+pub type Position = (u64, u64);
+
+#[derive(Debug, Clone)]
+pub struct Event {
+    pub id: u64,
+    pub session: String,
+    pub position: Option<Position>,
+    pub kind: &'static str,
+    pub agent: &'static str,
+    pub severity: &'static str,
+    /// The `time` attribute, as an argument of [`timestamp`].
+    pub second: u64,
+    pub padding: usize,
+}
+
+impl Event {
+    pub fn text(&self) -> String {
+        let event = unplaced(self.kind, &self.session)
+            .id(&self.id.to_string())
+            .agent(self.agent)
+            .severity(self.severity)
+            .text("time", &timestamp(self.second))
+            .data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(self.padding)));
+        match self.position {
+            Some((epoch, seq)) => event.epoch(epoch).field("seq", &seq.to_string()).build(),
+            None => event.build(),
+        }
+    }
+}
+
+pub fn timestamp(second: u64) -> String {
+    humantime::format_rfc3339(std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_770_000_000 + second))
+        .to_string()
+}
+
+/// A filter or a read grant: the allowed values of some attributes. A value that ends in `*` is a prefix.
+#[derive(Debug, Clone, Default)]
+pub struct Rules(pub Vec<(&'static str, Vec<String>)>);
+
+impl Rules {
+    pub fn with(mut self, attribute: &'static str, values: &[impl ToString]) -> Self {
+        self.0.push((attribute, values.iter().map(ToString::to_string).collect()));
+        self
+    }
+
+    pub fn values(&self, attribute: &str) -> Option<&[String]> {
+        self.0.iter().find(|(name, _)| *name == attribute).map(|(_, values)| &values[..])
+    }
+
+    pub fn allows(&self, attribute: &str, value: &str) -> bool {
+        let fits = |rule: &String| rule.strip_suffix('*').map_or(rule == value, |prefix| value.starts_with(prefix));
+        self.values(attribute).is_none_or(|rules| rules.iter().any(fits))
+    }
+
+    fn matches(&self, event: &Event) -> bool {
+        [("session", &*event.session), ("type", event.kind), ("agent", event.agent), ("severity", event.severity)]
+            .iter()
+            .all(|(attribute, value)| self.allows(attribute, value))
+    }
+
+    pub fn json(&self) -> Value {
+        self.0.iter().map(|(name, values)| (*name, json!(values))).collect()
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Token {
+    #[default]
+    Main,
+    Prefix,
+    Named,
+    Agent,
+    Kind,
+}
+
+impl Token {
+    pub const SCOPED: [Self; 4] = [Self::Prefix, Self::Named, Self::Agent, Self::Kind];
+
+    pub fn grant(self) -> Rules {
+        let rules = Rules::default();
+        match self {
+            Self::Main => rules,
+            Self::Prefix => rules.with("session", &["a-*"]),
+            Self::Named => rules.with("session", &["a-0", "b-3", "a-8"]),
+            Self::Agent => rules.with("agent", &["coder"]),
+            Self::Kind => rules.with("type", &["run.*"]),
+        }
+    }
+
+    pub fn secret(self) -> String {
+        if self == Self::Main { crate::nats::TOKEN.to_owned() } else { format!("secret-{self:?}") }
+    }
+}
+
+/// The events that a client asks for and may read.
+#[derive(Debug, Clone, Default)]
+pub struct View {
+    pub token: Token,
+    pub filter: Rules,
+}
+
+impl View {
+    pub fn matches(&self, event: &Event) -> bool {
+        self.filter.matches(event) && self.token.grant().matches(event)
+    }
+
+    pub fn admits(&self, session: &str) -> bool {
+        self.filter.allows("session", session) && self.token.grant().allows("session", session)
+    }
+}
+
+/// Where a replay begins.
+#[derive(Debug, Clone)]
+pub enum Start {
+    /// `live=0` alone.
+    Unspecified,
+    FromAll,
+    Positions(Vec<(String, Position)>),
+    CursorStart,
+    /// A cursor from an earlier answer. 0 is the latest.
+    Cursor(usize),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    Sse,
+    Gzip,
+    Socket,
+}
+
+#[derive(Debug, Clone)]
+pub struct Subscription {
+    pub view: View,
+    pub start: Start,
+    pub transport: Transport,
+}
+
+/// A request to `/history`, which is read to its last page.
+#[derive(Debug, Clone, Default)]
+pub struct Listing {
+    pub view: View,
+    pub session: Option<String>,
+    pub limit: usize,
+    pub since: Option<u64>,
+    pub until: Option<u64>,
+}
+
+impl Listing {
+    pub fn matches(&self, event: &Event) -> bool {
+        self.view.matches(event) && (self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX)).contains(&event.second)
+    }
+}
+
+/// The settings of a relay process that must not affect its answers.
+#[derive(Debug, Clone, Copy)]
+pub struct Shape {
+    pub cores: usize,
+    pub cached_events: usize,
+    pub cached_sessions: usize,
+    pub has_few_bytes: bool,
+}
+
+#[derive(Debug, Clone)]
+pub enum Operation {
+    Publish(Vec<Event>),
+    /// Reads a stream with `live=0`.
+    Replay(Subscription),
+    /// Disconnects from a cursor's replay after this many events, and resumes it.
+    Interrupt(Subscription, usize),
+    /// Reads the replay of a live stream, and then publishes an event that the stream must deliver.
+    Follow(Subscription, Event),
+    List(Listing),
+    Restart(Shape),
+    Kill(Shape),
+    /// Begins a new day. The events of the day before yesterday expire.
+    NextDay,
+}

@@ -1,0 +1,192 @@
+//! The model: one list of all published events, and the rules of `docs/protocol-activity.md` as searches of it.
+
+use super::operation::{Event, Position, Token, View};
+use super::store::Store;
+
+/// `AEP_BUFFER` and `AEP_MAX_SESSIONS` of the relay that has only memory.
+pub const MEMORY_EVENTS: usize = 25;
+pub const MEMORY_SESSIONS: usize = 8;
+
+/// Whether a consumer gets a notice. It is optional only where the relay may have forgotten what it lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Notice {
+    Required,
+    Optional,
+    Forbidden,
+}
+
+impl Notice {
+    fn new(has_missed: bool, is_in_doubt: bool) -> Self {
+        match (has_missed, is_in_doubt) {
+            (true, _) => Self::Required,
+            (false, true) => Self::Optional,
+            (false, false) => Self::Forbidden,
+        }
+    }
+
+    pub fn allows(self, was_sent: bool) -> bool {
+        self != if was_sent { Self::Forbidden } else { Self::Required }
+    }
+}
+
+pub struct Record {
+    pub event: Event,
+    pub text: String,
+    /// The record's index in the list.
+    pub arrival: usize,
+    /// The event's position, or the one that it follows.
+    placement: Option<Position>,
+    is_duplicate: bool,
+    pub is_lost: bool,
+}
+
+impl Record {
+    pub fn is_after(&self, position: Position) -> bool {
+        self.placement > Some(position) || (self.placement == Some(position) && self.event.position.is_none())
+    }
+}
+
+pub struct Model {
+    store: Store,
+    records: Vec<Record>,
+    /// The sessions, least recently written first.
+    recency: Vec<String>,
+    /// The numbers of records that have expired, that came before today, and that came before the relay's start.
+    expired: usize,
+    before_today: usize,
+    before_start: usize,
+}
+
+impl Model {
+    pub fn new(store: Store) -> Self {
+        Self { store, records: Vec::new(), recency: Vec::new(), expired: 0, before_today: 0, before_start: 0 }
+    }
+
+    /// Returns the model's equivalent of a cursor.
+    pub fn end(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Adds a batch, and returns the number of sessions that got a new event.
+    pub fn publish(&mut self, batch: &[Event]) -> usize {
+        let mut written = std::collections::BTreeSet::new();
+        for event in batch {
+            let held = self.held(&event.session);
+            let is_duplicate = held.iter().any(|record| record.event.id == event.id);
+            let placement = event.position.or_else(|| held.last()?.placement);
+            let (text, arrival) = (event.text(), self.end());
+            self.records.push(Record { event: event.clone(), text, arrival, placement, is_duplicate, is_lost: false });
+            if !is_duplicate {
+                written.insert(&event.session);
+                self.make_newest(&event.session);
+            }
+            if self.store == Store::Memory {
+                self.evict(&event.session, MEMORY_EVENTS);
+            }
+        }
+        if self.store == Store::Memory {
+            self.sessions().iter().rev().skip(MEMORY_SESSIONS).for_each(|session| self.evict(session, 0));
+        }
+        written.len()
+    }
+
+    pub fn make_newest(&mut self, session: &str) {
+        self.recency.retain(|other| other != session);
+        self.recency.push(session.to_owned());
+    }
+
+    fn evict(&mut self, session: &str, kept: usize) {
+        let evicted: Vec<usize> = self.held(session).iter().rev().skip(kept).map(|record| record.arrival).collect();
+        evicted.into_iter().for_each(|arrival| self.records[arrival].is_lost = true);
+    }
+
+    pub fn next_day(&mut self) {
+        if self.store != Store::Memory {
+            (self.expired, self.before_today) = (self.before_today, self.end());
+            self.records[..self.expired].iter_mut().for_each(|record| record.is_lost = true);
+        }
+    }
+
+    pub fn restart(&mut self) {
+        self.before_start = self.end();
+    }
+
+    /// Returns the number of lost records that a cluster relay may never have seen.
+    fn forgotten(&self) -> usize {
+        if self.store == Store::Nats { self.expired.min(self.before_start) } else { 0 }
+    }
+
+    pub fn may_have_forgotten(&self, session: &str) -> bool {
+        self.ever(session).any(|record| record.arrival < self.forgotten())
+    }
+
+    /// Returns the events after a cursor in order of arrival, including the lost ones.
+    pub fn after(&self, cursor: usize) -> impl Iterator<Item = &Record> {
+        self.records[cursor..].iter().filter(|record| !record.is_duplicate)
+    }
+
+    /// Returns the duplicates that a cluster may take for new events.
+    pub fn repeatable(&self, cursor: usize) -> impl Iterator<Item = &Record> {
+        self.records[cursor..].iter().filter(|record| record.is_duplicate && self.store == Store::Nats)
+    }
+
+    pub fn ever(&self, session: &str) -> impl Iterator<Item = &Record> {
+        self.after(0).filter(move |record| record.event.session == session)
+    }
+
+    /// Returns the events that a session still has, by position.
+    pub fn held(&self, session: &str) -> Vec<&Record> {
+        let mut held: Vec<_> = self.ever(session).filter(|record| !record.is_lost).collect();
+        held.sort_by_key(|record| record.placement);
+        held
+    }
+
+    /// Returns the sessions that have events, least recently written first.
+    pub fn sessions(&self) -> Vec<String> {
+        self.recency.iter().filter(|session| !self.held(session).is_empty()).cloned().collect()
+    }
+
+    pub fn highest(&self, session: &str) -> Option<Position> {
+        self.ever(session).filter_map(|record| record.event.position).max()
+    }
+
+    pub fn gap(&self, view: &View, cursor: usize) -> Notice {
+        let is_missed = |record: &Record| record.is_lost && view.admits(&record.event.session);
+        let is_beyond_memory = self.forgotten() > 0 && cursor <= self.forgotten();
+        Notice::new(self.after(cursor).any(is_missed), is_beyond_memory || self.repeatable(cursor).any(is_missed))
+    }
+
+    /// Returns whether a resume gets `replay-exhausted`. `gets_events` says whether it gets an event of the session.
+    pub fn exhausted(&self, token: Token, session: &str, from: Position, gets_events: bool) -> Notice {
+        let lowest = self.ever(session).filter_map(|record| record.event.position).min();
+        let has_missed = lowest > Some((from.0, from.1 + 1))
+            || self.ever(session).any(|record| record.is_lost && record.is_after(from));
+        let is_forgotten = self.may_have_forgotten(session);
+        let is_ahead = self.forgotten() > 0 && Some(from) > self.highest(session);
+        let notice = Notice::new(has_missed, is_forgotten || is_ahead);
+        match token {
+            _ if gets_events => notice,
+            Token::Agent if is_forgotten => Notice::Optional,
+            _ if self.reveals(token, session) => notice,
+            _ => Notice::Forbidden,
+        }
+    }
+
+    /// Returns whether a token may learn of a session without receiving one of its events.
+    pub fn reveals(&self, token: Token, session: &str) -> bool {
+        match token {
+            Token::Main | Token::Prefix | Token::Named => token.grant().allows("session", session),
+            Token::Agent => {
+                self.ever(session).next().is_some_and(|first| token.grant().allows("agent", first.event.agent))
+            }
+            Token::Kind => false,
+        }
+    }
+
+    /// Returns the position that `replay-exhausted` names, or `None` if the relay may have to guess it.
+    pub fn earliest(&self, session: &str, from: Position) -> Option<Position> {
+        let (epoch, seq) = self.highest(session).filter(|highest| from <= *highest)?;
+        let lowest_held = self.held(session).iter().find_map(|record| record.event.position);
+        lowest_held.or((!self.may_have_forgotten(session)).then_some((epoch, seq + 1)))
+    }
+}

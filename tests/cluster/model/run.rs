@@ -1,0 +1,217 @@
+//! Applies the operations to one relay and to its model.
+
+use std::fs::File;
+use std::io::Write;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::check::{ExpectedReplay, Verdict, check_pages, events, same};
+use super::feed::{Feed, Item};
+use super::operation::*;
+use super::reference::{MEMORY_EVENTS, MEMORY_SESSIONS, Model};
+use super::store::{Deployment, Store};
+use crate::support::{DEADLINE, Http, query, request};
+
+const BODY_BYTES: usize = 32 << 10;
+
+pub fn settings(store: Store, shape: Shape) -> Vec<(&'static str, usize)> {
+    let mut settings = vec![("AEP_CORES", shape.cores), ("AEP_MAX_FROM", 1000), ("AEP_MAX_BODY", BODY_BYTES)];
+    if store == Store::Memory {
+        settings.extend([("AEP_BUFFER", MEMORY_EVENTS), ("AEP_MAX_SESSIONS", MEMORY_SESSIONS)]);
+    } else {
+        settings.extend([("AEP_BUFFER", shape.cached_events), ("AEP_MAX_SESSIONS", shape.cached_sessions)]);
+        settings.extend(shape.has_few_bytes.then_some(("AEP_BUFFER_BYTES", 4 * BODY_BYTES * shape.cores)));
+    }
+    settings
+}
+
+#[allow(clippy::print_stderr, reason = "the operations explain a failure")]
+pub fn run(deployment: Deployment, operations: &[Operation]) {
+    let (store, path) = (deployment.store, deployment.directory.join("operations.txt"));
+    eprintln!("the operations on {store:?} are listed in {}", path.display());
+    let mut journal = File::create(path).unwrap();
+    let mut run = Run { deployment, model: Model::new(store), cursors: Vec::new() };
+    run.list(&Listing::default()).unwrap();
+    for (step, operation) in operations.iter().enumerate() {
+        journal.write_all(format!("{step} after {} events: {operation:?}\n", run.model.end()).as_bytes()).unwrap();
+        if let Err(difference) = run.apply(operation) {
+            panic!("{store:?} differs from the model at step {step}\n{operation:?}\n{difference}");
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+struct SavedCursor {
+    text: String,
+    /// The model's cursor, or `None` if the relay has since lost all that it knew.
+    place: Option<usize>,
+}
+
+struct Run {
+    deployment: Deployment,
+    model: Model,
+    cursors: Vec<SavedCursor>,
+}
+
+impl Run {
+    fn apply(&mut self, operation: &Operation) -> Verdict {
+        match operation {
+            Operation::Publish(batch) => self.publish(batch),
+            Operation::Replay(subscription) => self.replay(subscription).map(|items| self.save_cursor(&items)),
+            Operation::Interrupt(subscription, count) => self.interrupt(subscription, *count),
+            Operation::Follow(subscription, event) => self.follow(subscription, event),
+            Operation::List(listing) => self.list(listing),
+            Operation::Restart(shape) => self.restart(*shape),
+            Operation::Kill(shape) => self.kill(*shape),
+            Operation::NextDay => self.next_day(),
+        }
+    }
+
+    fn publish(&mut self, batch: &[Event]) -> Verdict {
+        self.deployment.relay.publish(&batch.iter().map(Event::text).collect::<Vec<_>>());
+        let written = self.model.publish(batch);
+        if written < 2 {
+            return Ok(());
+        }
+        // The relay chooses the order of one batch's sessions, and must then keep to it.
+        let page = self.page(&Listing { limit: written, ..Listing::default() }, None);
+        let entries = page["sessions"].as_array().unwrap();
+        let mut listed: Vec<_> = entries.iter().map(|entry| entry["session"].as_str().unwrap().to_owned()).collect();
+        let mut expected: Vec<_> = self.model.sessions().into_iter().rev().take(written).collect();
+        listed.iter().rev().for_each(|session| self.model.make_newest(session));
+        listed.sort();
+        expected.sort();
+        same("the newest sessions", listed, expected)
+    }
+
+    fn restart(&mut self, shape: Shape) -> Verdict {
+        self.deployment.restart(&settings(self.deployment.store, shape));
+        self.model.restart();
+        Ok(())
+    }
+
+    fn kill(&mut self, shape: Shape) -> Verdict {
+        self.deployment.relay.kill();
+        if self.deployment.store == Store::Memory {
+            self.model = Model::new(Store::Memory);
+            self.cursors.iter_mut().for_each(|cursor| cursor.place = None);
+        }
+        self.restart(shape)
+    }
+
+    /// Lets events expire, and waits until the relay has removed them in the background.
+    fn next_day(&mut self) -> Verdict {
+        self.deployment.next_day();
+        self.model.next_day();
+        let began = Instant::now();
+        loop {
+            match self.check_removal() {
+                Err(_) if began.elapsed() < DEADLINE => thread::sleep(Duration::from_millis(200)),
+                verdict => return verdict,
+            }
+        }
+    }
+
+    /// Asks for each session's last lost event, which is the most likely to be cached, and then for everything.
+    fn check_removal(&self) -> Verdict {
+        let lost = self.model.after(0).filter(|record| record.is_lost).filter_map(|record| {
+            let (epoch, seq) = record.event.position?;
+            Some((record.event.session.clone(), (epoch, seq.checked_sub(1)?)))
+        });
+        let mut positions: Vec<_> = lost.collect::<std::collections::BTreeMap<_, _>>().into_iter().collect();
+        positions.push(("unused".to_owned(), (0, 0)));
+        let starts = positions.chunks(50).map(|some| Start::Positions(some.to_vec())).chain([Start::FromAll]);
+        starts
+            .map(|start| Subscription { view: View::default(), start, transport: Transport::Sse })
+            .try_for_each(|subscription| self.replay(&subscription).map(drop))
+    }
+
+    fn cursor(&self, subscription: &Subscription) -> SavedCursor {
+        match subscription.start {
+            Start::Cursor(age) => self.cursors[self.cursors.len().saturating_sub(age + 1)].clone(),
+            _ => SavedCursor::default(),
+        }
+    }
+
+    fn save_cursor(&mut self, items: &[Item]) {
+        let place = Some(self.model.end());
+        self.cursors.extend(last_cursor(items).map(|text| SavedCursor { text: text.to_owned(), place }));
+    }
+
+    fn replay(&self, subscription: &Subscription) -> Result<Vec<Item>, String> {
+        let cursor = self.cursor(subscription);
+        let items = Feed::open(&self.deployment.relay, subscription, &cursor.text, false).read(|_| false);
+        let verdict = ExpectedReplay::new(&self.model, subscription, cursor.place).check(&items);
+        verdict.map(|()| items).map_err(|difference| format!("{cursor:?}\n{difference}"))
+    }
+
+    fn interrupt(&self, subscription: &Subscription, count: usize) -> Verdict {
+        let cursor = self.cursor(subscription);
+        // An unknown cursor replays by position, and its resume would continue in another order.
+        if cursor.place.is_none() {
+            return self.replay(subscription).map(drop);
+        }
+        let open = |cursor: &str| Feed::open(&self.deployment.relay, subscription, cursor, false);
+        let is_cut = |items: &[Item]| matches!(items.last(), Some(Item::Cursor(_))) && events(items).count() > count;
+        let first = open(&cursor.text).read(is_cut);
+        let second = open(last_cursor(&first).unwrap()).read(|_| false);
+        let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
+        expected.check_gap(&first)?;
+        expected.check_events(&[first, second].concat())
+    }
+
+    fn follow(&mut self, subscription: &Subscription, event: &Event) -> Verdict {
+        let cursor = self.cursor(subscription);
+        let mut feed = Feed::open(&self.deployment.relay, subscription, &cursor.text, true);
+        let reads_only_memory = self.deployment.store == Store::Nats
+            && matches!(subscription.start, Start::FromAll)
+            && subscription.view.filter.values("session").is_none();
+        if !reads_only_memory {
+            let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
+            let has_end_mark = matches!(subscription.start, Start::Cursor(_) | Start::CursorStart);
+            let items = feed.read(|items| !has_end_mark && expected.is_covered_by(items));
+            expected.check(&items)?;
+            self.save_cursor(&items);
+        }
+        self.publish(std::slice::from_ref(event))?;
+        let live = Item::Event { session: event.session.clone(), text: event.text() };
+        let items = feed.read(|items| items.last() == Some(&live));
+        if reads_only_memory {
+            return ExpectedReplay::new(&self.model, subscription, None).check_subset(&items);
+        }
+        same("events after the replay", events(&items).count(), 1)
+    }
+
+    fn list(&mut self, listing: &Listing) -> Verdict {
+        let next = |page: &Value| Some(self.page(listing, Some(page["next"].as_str().filter(|_| listing.limit > 0)?)));
+        let pages: Vec<_> = std::iter::successors(Some(self.page(listing, None)), next).take(1000).collect();
+        self.save_cursor(&[Item::Cursor(pages[0]["cursor"].as_str().unwrap().to_owned())]);
+        check_pages(&self.model, listing, &pages)
+    }
+
+    fn page(&self, listing: &Listing, before: Option<&str>) -> Value {
+        let values = [
+            ("filter", Some(listing.view.filter.json().to_string())),
+            ("session", listing.session.clone()),
+            ("limit", Some(listing.limit.to_string())),
+            ("since", listing.since.map(timestamp)),
+            ("until", listing.until.map(timestamp)),
+            ("before", before.map(str::to_owned)),
+            ("access_token", Some(listing.view.token.secret())),
+        ];
+        let parameters: Vec<_> = values.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
+        let target = query("/history", &parameters);
+        let (_, response) = Http::exchange(&self.deployment.relay, request("GET", &target, &[], b""));
+        assert_eq!(response.status, 200, "{target}: {}", response.text());
+        response.json()
+    }
+}
+
+fn last_cursor(items: &[Item]) -> Option<&str> {
+    items.iter().rev().find_map(|item| match item {
+        Item::Cursor(text) => Some(&**text),
+        _ => None,
+    })
+}

@@ -1,0 +1,112 @@
+//! A relay on one of the three stores, with the means to restart it and to make its events expire.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+
+use super::operation::Token;
+use crate::is_ready;
+use crate::nats::{self, Nats, TOKEN};
+use crate::support::clock::Clock;
+use crate::support::{Relay, scratch_directory, wait_until};
+
+pub type Settings = [(&'static str, usize)];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Store {
+    Memory,
+    Disk,
+    Nats,
+}
+
+impl Store {
+    pub const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Nats];
+}
+
+enum Backend {
+    Memory,
+    Disk { clock: Clock, day: i64 },
+    Nats { server: Nats, first_of_today: Option<u64> },
+}
+
+pub struct Deployment {
+    pub store: Store,
+    pub relay: Relay,
+    pub directory: PathBuf,
+    backend: Backend,
+}
+
+impl Deployment {
+    /// Starts a relay, or skips the current test if the store needs a program that is missing.
+    pub fn start(store: Store, settings: &Settings) -> Option<Self> {
+        let backend = match store {
+            Store::Memory => Backend::Memory,
+            Store::Disk => Backend::Disk { clock: Clock::new()?, day: 0 },
+            Store::Nats => Backend::Nats { server: Nats::start()?, first_of_today: None },
+        };
+        let directory = scratch_directory("model");
+        let tokens = Token::SCOPED.map(|token| {
+            let file = directory.join(format!("{token:?}.token"));
+            fs::write(&file, token.secret()).unwrap();
+            let grants = json!({ "read": [{ "filter": token.grant().json() }] });
+            format!("[[auth.token]]\nname = '{token:?}'\nfile = {file:?}\ngrants = '{grants}'\n")
+        });
+        fs::write(directory.join("relay.toml"), tokens.concat()).unwrap();
+        Some(Self { store, relay: spawn(&backend, &directory, settings), directory, backend })
+    }
+
+    /// Starts a new relay on the same data, after stopping the old one if it still runs.
+    pub fn restart(&mut self, settings: &Settings) {
+        if self.relay.is_running() {
+            assert!(self.relay.term().success());
+        }
+        self.relay = spawn(&self.backend, &self.directory, settings);
+    }
+
+    /// Makes the events from before the previous call expire. The relay notices that a little later.
+    pub fn next_day(&mut self) {
+        match &mut self.backend {
+            Backend::Memory => {}
+            Backend::Disk { clock, day } => {
+                *day += 1;
+                clock.set(*day * 86_400);
+            }
+            Backend::Nats { server, first_of_today } => {
+                let last = server.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap();
+                if let Some(first_kept) = first_of_today.replace(last + 1) {
+                    server.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "seq": first_kept }).to_string());
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Deployment {
+    fn drop(&mut self) {
+        // A failed test keeps its files.
+        if !std::thread::panicking() {
+            let _ = fs::remove_dir_all(&self.directory);
+        }
+    }
+}
+
+fn spawn(backend: &Backend, directory: &Path, settings: &Settings) -> Relay {
+    let relay = Relay::start(|options| {
+        options.token(TOKEN).env("AEP_CONFIG", directory.join("relay.toml").display()).env("AEP_ADMIN", "127.0.0.1:0");
+        options.env("AEP_COMPRESSION", "on");
+        match backend {
+            Backend::Memory => _ = options.env("AEP_SNAPSHOT", directory.join("snapshot").display()),
+            Backend::Disk { clock, .. } => {
+                clock.preload(options).env("AEP_DATA_DIR", directory.join("data").display());
+                options.env("AEP_HISTORY", "on").env("AEP_HISTORY_AGE", "36h");
+            }
+            Backend::Nats { server, .. } => nats::configure(options, &server.url(), &[]),
+        }
+        for (name, value) in settings {
+            options.env(name, value);
+        }
+    });
+    wait_until("the relay is ready", || is_ready(&relay));
+    relay
+}

@@ -1,0 +1,63 @@
+//! Sets a relay's wall clock with `libfaketime`. The monotonic clock is not affected.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::relay::Options;
+
+/// The wall clock of one relay.
+#[derive(Debug)]
+pub struct Clock {
+    library: PathBuf,
+    directory: PathBuf,
+}
+
+impl Clock {
+    /// Returns a clock that shows the real time, or skips the current test if the library is missing.
+    #[track_caller]
+    pub fn new() -> Option<Self> {
+        let Some(library) = library() else {
+            super::program::skip("libfaketime");
+            return None;
+        };
+        let clock = Self { library, directory: super::scratch_directory("clock") };
+        clock.set(0);
+        Some(clock)
+    }
+
+    fn file(&self) -> PathBuf {
+        self.directory.join("offset")
+    }
+
+    /// Sets the clock to `offset` seconds after the real time.
+    pub fn set(&self, offset: i64) {
+        // The relay can read the file at any moment, so it is replaced in one step.
+        let next = self.directory.join("next");
+        fs::write(&next, format!("{offset:+}\n")).expect("the clock can be written");
+        fs::rename(&next, self.file()).expect("the clock can be set");
+    }
+
+    /// Makes a relay use this clock.
+    pub fn preload<'a>(&self, options: &'a mut Options) -> &'a mut Options {
+        options
+            .env("LD_PRELOAD", self.library.display())
+            .env("FAKETIME_TIMESTAMP_FILE", self.file().display())
+            .env("FAKETIME_NO_CACHE", 1)
+            .env("FAKETIME_DISABLE_SHM", 1)
+            // The name of the setting, and what older versions call it.
+            .env("FAKETIME_DONT_FAKE_MONOTONIC", 1)
+            .env("DONT_FAKE_MONOTONIC", 1)
+    }
+}
+
+impl Drop for Clock {
+    fn drop(&mut self) {
+        let _left_behind = fs::remove_dir_all(&self.directory);
+    }
+}
+
+/// Finds the thread-safe library of Debian's `faketime` package.
+fn library() -> Option<PathBuf> {
+    let directories = fs::read_dir("/usr/lib").ok()?.filter_map(Result::ok);
+    directories.map(|entry| entry.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.is_file())
+}
