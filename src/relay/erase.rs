@@ -1,6 +1,8 @@
 //! `DELETE /history` on the client's core: checks the request, sends it to the session's owner and responds
 //! (`docs/protocol-activity.md` §11).
 
+use std::borrow::Cow;
+
 use tracing::info;
 
 use crate::base::excerpt::excerpt;
@@ -24,8 +26,7 @@ const ERASURES_MAX: usize = 8;
 const TOO_MANY: &str = "too many erasures are waiting for the disk; retry";
 const NO_TOKEN: &str = "this relay has no token, so it erases nothing; set AEP_TOKEN on the relay and send that token";
 const NO_GRANT: &str = "the token does not have permission to erase this session";
-const NO_SESSION: &str =
-    "session: name the session to erase; it is erased whole, so omit filter, until, before and limit";
+const NO_SESSION: &str = "session: name exactly one session to erase; it is erased whole, so omit all other parameters";
 const IN_CLUSTER: &str = "a cluster keeps its events in NATS, and a relay cannot erase them there; purge the session's \
                           subject as the manual's cluster page describes";
 const UNFINISHED: &str = "the session could not be erased from the disk completely; see the relay's log, and retry";
@@ -64,10 +65,8 @@ impl Relay {
         if !self.shared.control {
             return Err(forbidden(NO_TOKEN));
         }
-        // A client that adds `filter` or `until` expects less to be erased than the whole session.
-        let is_narrowed = ["filter", "until", "before", "limit"].iter().any(|name| target.first_lossy(name).is_some());
-        let session = target.first_lossy("session").filter(|session| !session.is_empty() && !is_narrowed);
-        let session = session.ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
+        let session =
+            only_session(target).ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
         if principal.is_some_and(|principal| !ActivityGrants::of(principal).erase.reveals(&session, None)) {
             return Err(forbidden(NO_GRANT));
         }
@@ -90,4 +89,12 @@ impl Relay {
         body.raw("erased", if erasure.was_found { b"true" } else { b"false" });
         out.respond(erasure.conn, json_response(200, Vec::new(), body.finish()));
     }
+}
+
+/// Returns the session that a request names, unless it has an unknown or repeated parameter. A client that sends one
+/// expects something different from the erasure of one whole session.
+fn only_session(target: Target<'_>) -> Option<Cow<'_, str>> {
+    let known = ["session", "access_token"].into_iter().filter(|name| target.first(name).is_some());
+    let has_no_others = known.count() == target.pairs().count();
+    target.first_lossy("session").filter(|session| has_no_others && !session.is_empty())
 }

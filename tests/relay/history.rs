@@ -173,3 +173,17 @@ fn until_starts_the_pages_at_an_event_time() {
     let pages = pages(&relay, &[("session", "early"), ("until", &at(2)), ("limit", "1")]);
     assert_eq!(pages.iter().flat_map(|page| column(page, "events", "seq")).collect::<Vec<_>>(), [2, 1]);
 }
+
+#[test]
+fn an_erasure_with_an_unknown_or_repeated_parameter_erases_nothing() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    relay.publish(&[event("a", 3).build(), event("b", 0).build()]);
+    for more in
+        ["seq=3", "session=b", "session=a", "%73ession=b", "since=", "dry-run", "%ff=1", "access_token=&access_token="]
+    {
+        relay.request("DELETE", &format!("/history?session=a&{more}"), &[], b"").expect_refusal(400, "bad-request");
+    }
+    assert_eq!(relay.count("sessions"), 2);
+    let response = relay.request("DELETE", "/history?access_token=sesame&session=a&", &[], b"");
+    response.expect(200, r#"{"session":"a","erased":true}"#);
+}
