@@ -67,7 +67,7 @@ use crate::wire::websocket::close::CloseCode;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::event::Parser;
 use crate::relay::exchange::cluster::{self, CoreCluster};
-use crate::relay::frames::discovery;
+use crate::relay::frames::discovery::{self, AdvertisedStore};
 use crate::relay::history::{HistoryRequest, HistoryRequests};
 use crate::relay::ingest::allowance::Allowances;
 use crate::relay::ingest::session_cap::{OwedEvictions, SessionCap};
@@ -195,6 +195,16 @@ impl Relay {
         }
     }
 
+    fn advertised_store(&self) -> AdvertisedStore {
+        if self.cluster.is_some() {
+            AdvertisedStore::Cluster
+        } else if self.owner.has_archive() {
+            AdvertisedStore::Disk
+        } else {
+            AdvertisedStore::Memory { session_events_max: self.shared.limits.buffer_events_max }
+        }
+    }
+
     /// Handles a request. Without a principal, the client has full access.
     fn serve(
         &mut self,
@@ -206,7 +216,7 @@ impl Relay {
     ) -> Verdict {
         match endpoint {
             ActivityEndpoint::Discovery => {
-                let document = discovery::document(self.shared.limits.buffer_events_max);
+                let document = discovery::document(self.advertised_store());
                 Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
             }
             ActivityEndpoint::Publish => endpoints::publish(self.shared.limits.body_bytes_max, request.head),

@@ -3,48 +3,66 @@
 /// The relay's agent name in its `hello`.
 const AGENT: &str = "aep-relay";
 
-fn write_capabilities(out: &mut String, buffer_events_max: usize) {
+/// The `replay.buffer` of a store that limits bytes and age, but not the number of events. AEP requires a number, and
+/// this one fits a client's 32-bit integer.
+const UNLIMITED_EVENTS: usize = i32::MAX as usize;
+
+/// The store that determines how far back a replay reaches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AdvertisedStore {
+    Memory { session_events_max: usize },
+    Disk,
+    Cluster,
+}
+
+fn write_capabilities(out: &mut String, store: AdvertisedStore) {
     use std::fmt::Write as _;
+    let buffer_events_max = match store {
+        AdvertisedStore::Memory { session_events_max } => session_events_max,
+        AdvertisedStore::Disk | AdvertisedStore::Cluster => UNLIMITED_EVENTS,
+    };
+    let indexed = if store == AdvertisedStore::Disk { ",\"indexed\":true" } else { "" };
     let _ = write!(
         out,
         "{{\"filters\":[\"attr-match\"],\"replay\":{{\"buffer\":{buffer_events_max},\"all\":true}},\
          \"capture\":[\"none\",\"metadata\",\"redacted\",\"full\"],\"control\":{{\"accepts\":[]}},\"roster\":{{}},\
-         \"experimental\":{{\"cursor\":{{\"version\":1}},\"history\":{{\"endpoint\":\"/history\"}}}}}}"
+         \"experimental\":{{\"cursor\":{{\"version\":1}},\"history\":{{\"endpoint\":\"/history\"{indexed}}}}}}}"
     );
 }
 
 /// Returns the discovery document as JSON.
 #[must_use]
-pub fn document(buffer_events_max: usize) -> String {
+pub(crate) fn document(store: AdvertisedStore) -> String {
     let mut out = String::from(
         "{\"aep\":[\"0.1\"],\"role\":\"collector\",\
          \"endpoints\":{\"events\":\"/events\",\"stream\":\"/stream\",\"socket\":\"/socket\"},\"capabilities\":",
     );
-    write_capabilities(&mut out, buffer_events_max);
+    write_capabilities(&mut out, store);
     out.push('}');
     out
 }
 
 /// Returns the relay's `hello` as JSON. `instance` is hexadecimal, so it needs no escaping.
 #[must_use]
-pub fn hello(instance: &str, buffer_events_max: usize) -> String {
+pub(crate) fn hello(instance: &str, store: AdvertisedStore) -> String {
     let mut out = format!(
         "{{\"type\":\"hello\",\"versions\":[\"0.1\"],\"role\":\"both\",\
          \"identity\":{{\"agent\":\"{AGENT}\",\"instance\":\"{instance}\"}},\"capabilities\":"
     );
-    write_capabilities(&mut out, buffer_events_max);
+    write_capabilities(&mut out, store);
     out.push('}');
     out
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{document, hello};
+    use super::{AdvertisedStore, document, hello};
 
     #[test]
     fn document_and_hello_are_json_with_equal_capabilities() {
-        let document: serde_json::Value = serde_json::from_str(&document(7)).unwrap();
-        let hello: serde_json::Value = serde_json::from_str(&hello("ab12", 7)).unwrap();
+        let store = AdvertisedStore::Memory { session_events_max: 7 };
+        let document: serde_json::Value = serde_json::from_str(&document(store)).unwrap();
+        let hello: serde_json::Value = serde_json::from_str(&hello("ab12", store)).unwrap();
         assert_eq!(document["capabilities"], hello["capabilities"]);
         assert_eq!(document["capabilities"]["replay"]["buffer"], 7);
         assert_eq!(hello["identity"]["instance"], "ab12");

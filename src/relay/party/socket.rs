@@ -172,7 +172,7 @@ impl Relay {
         out.disarm(conn);
         self.parties.set_hello(conn, hello);
         self.reader.add_consumer(conn, Binding::WebSocket);
-        let hello = discovery::hello(&self.shared.instance, self.shared.limits.buffer_events_max);
+        let hello = discovery::hello(&self.shared.instance, self.advertised_store());
         self.reader.push_frame(out, conn, &message::hello(&hello));
     }
 
