@@ -48,8 +48,10 @@ other_transports() {
     TEST_TLS=1 timeout 300 cargo test --all-features --test devices -- calls:: updates::
 }
 
+# Repeats the conformance and SDK tests on relays that start with thousands of stored sessions.
 stored_history() {
     TEST_HISTORY=1 timeout 600 cargo test --all-features --test relay -- conformance:: conformance_rules::
+    TEST_HISTORY=1 timeout 600 cargo test --all-features --test interop -- python::
 }
 
 fallbacks() {

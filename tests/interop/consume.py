@@ -6,6 +6,8 @@ import threading
 
 from aep_sdk import aio, subscribe
 
+# Keeps the lines short when there are thousands of sessions.
+SHOWN_POSITIONS = 10
 url = os.environ["RELAY_URL"]
 options = {
     "filter": json.loads(os.environ.get("FILTER", "{}")),
@@ -32,7 +34,7 @@ def blocking():
     def on_event(event):
         nonlocal seen
         ready.wait()
-        show({"event": event, "positions": subscription.positions()})
+        show({"event": event, "positions": subscription.positions()[-SHOWN_POSITIONS:]})
         seen += 1
         if seen >= wanted:
             done.set()
@@ -47,7 +49,7 @@ async def asynchronous(live):
     subscription = await aio.subscribe(url, live=live, **options)
     seen = 0
     async for event in subscription:
-        show({"event": event, "positions": subscription.positions()})
+        show({"event": event, "positions": subscription.positions()[-SHOWN_POSITIONS:]})
         seen += 1
         if live and seen >= wanted:
             break

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::*;
 use crate::tool::{self, Program};
+use crate::wire::Wire;
 
 /// The interpreter that has the SDK.
 #[track_caller]
@@ -78,7 +79,7 @@ fn the_emitter_publishes_what_it_built() {
     live.expect(&emitted);
     live.expect(&emitted[4..]);
     let held: Vec<String> = Sse::replay(&relay, &[]).iter().map(|message| message.data().to_owned()).collect();
-    assert_eq!(held, emitted[1..], "the session's events, each once");
+    assert_eq!(held[old_sessions::preloaded().len()..], emitted[1..], "the session's events, each once");
 }
 
 #[test]
@@ -142,11 +143,16 @@ fn a_consumer_that_was_killed_resumes_from_its_positions() {
         }
         second.rest();
         wait_for_subscribers(&relay, 0);
-        // Away for longer than the buffer reaches back.
+        // Away for longer than the buffer reaches back. Only a stored history still has all events.
         publish(&relay, session, 12..=40);
-        let mut third = Program::start(consumer(&python, &relay, flavour, 10, Some(&positions)).env("FILTER", &filter));
-        assert_eq!(next(&mut third), json!({"comment": format!("replay-exhausted {session} 0:31")}));
-        for seq in 31..=40 {
+        let first = if old_sessions::preloaded().is_empty() { 31 } else { 6 };
+        let mut third = Program::start(
+            consumer(&python, &relay, flavour, 41 - first as usize, Some(&positions)).env("FILTER", &filter),
+        );
+        if first > 6 {
+            assert_eq!(next(&mut third), json!({"comment": format!("replay-exhausted {session} 0:31")}));
+        }
+        for seq in first..=40 {
             assert_eq!(next_seq(&mut third), seq);
         }
         third.rest();
@@ -189,12 +195,13 @@ fn everything_held_can_be_asked_for_without_naming_it() {
         publish(&relay, session, 1..=5);
     }
     for flavour in ["blocking", "asyncio", "asyncio-replay"] {
+        let held = old_sessions::preloaded().len() + 15;
         let live = flavour != "asyncio-replay";
         let mut program =
-            Program::start(&mut consumer(&python, &relay, flavour, if live { 16 } else { 15 }, Some(&json!("all"))));
+            Program::start(&mut consumer(&python, &relay, flavour, held + usize::from(live), Some(&json!("all"))));
         let mut seen: Vec<(String, u64)> = Vec::new();
         let mut comments = Vec::new();
-        while seen.len() < 15 {
+        while seen.len() < held {
             let line = next(&mut program);
             let event = &line["event"];
             match event["session"].as_str() {
@@ -220,6 +227,24 @@ fn everything_held_can_be_asked_for_without_naming_it() {
         }
         wait_for_subscribers(&relay, 0);
     }
+}
+
+/// The SDK resumes only the sessions that it saw last, so those must be the ones that were active last.
+#[test]
+fn a_consumer_of_thousands_of_sessions_gets_the_questions_that_it_missed_while_disconnected() {
+    let Some(python) = interpreter() else { return };
+    let relay = Relay::start(|options| _ = options.with_old_sessions().env("AEP_CORES", 4));
+    let (wire, active) = (Wire::to(relay.address()), old_sessions::COUNT - old_sessions::BATCH..old_sessions::COUNT);
+    let mut command = consumer(&python, &relay, "blocking", old_sessions::COUNT + active.len(), Some(&json!("all")));
+    let mut program = Program::start(command.env("RELAY_URL", format!("http://{}", wire.address)));
+    (0..old_sessions::COUNT).for_each(|_| assert_eq!(next_seq(&mut program), 0));
+
+    let questions = active.map(|number| event(&old_sessions::name(number), 1).kind("attention.requested").build());
+    let questions: Vec<String> = questions.collect();
+    wire.down_during(|| relay.publish(&questions));
+    let received = program.rest();
+    assert_eq!(received.iter().filter(|line| line.contains("attention.requested")).count(), questions.len());
+    assert_eq!(received.iter().find(|line| line.contains("replay-exhausted")), None);
 }
 
 #[test]

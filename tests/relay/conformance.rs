@@ -73,7 +73,7 @@ fn golden_events_pass_byte_for_byte() {
         party.sync();
         let kept: Vec<&str> = sent.iter().copied().filter(|line| !line.contains(r#""type":"agent."#)).collect();
         let replayed: Vec<String> = Sse::replay(&relay, &[]).iter().map(|message| message.data().to_owned()).collect();
-        assert_eq!(sorted(replayed), owned(&kept), "in a replay");
+        assert_eq!(sorted(replayed), sorted([old_sessions::preloaded(), owned(&kept)].concat()), "in a replay");
     }
 }
 

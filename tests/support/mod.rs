@@ -9,6 +9,7 @@ pub mod clock;
 mod event;
 mod flock;
 pub mod http;
+pub mod old_sessions;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
 pub mod postgres;

@@ -118,17 +118,22 @@ impl Relay {
     }
 
     /// Starts a relay on a free port of the loopback and waits for its boot line. `TEST_TLS=1` turns TLS on, and
-    /// `TEST_HISTORY=1` the stored history.
+    /// `TEST_HISTORY=1` a stored history with thousands of sessions.
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::default();
         if std::env::var_os("TEST_TLS").is_some() {
             options.tls(Certificate::shared());
         }
-        if std::env::var_os("TEST_HISTORY").is_some() {
-            options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", super::scratch::scratch("history").display());
+        if super::old_sessions::is_default() {
+            options.with_old_sessions();
         }
         configure(&mut options);
+        Self::spawn(options)
+    }
+
+    #[track_caller]
+    pub(super) fn spawn(options: Options) -> Self {
         let mut command = options.command();
         let mut child = command.spawn().expect("the relay's binary starts");
 
