@@ -96,6 +96,11 @@ impl RelayLink {
         self.text(self.send(RelayRequest::new("GET", target))?)
     }
 
+    /// Sends a `GET` like [`Self::get`], but fails only if the relay is silent for `read_timeout`.
+    pub(super) fn get_within(&self, target: &str, read_timeout: Duration) -> Result<String, LinkError> {
+        self.text(self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?)
+    }
+
     /// Publishes one event or an NDJSON batch. `kind` is the media type.
     pub(super) fn publish(&self, events: &[u8], kind: &str) -> Result<String, LinkError> {
         self.post("/events", events, kind)

@@ -210,3 +210,35 @@ fn tail_continues_by_position_if_its_relay_returns_without_cursors() {
     tail.wait_for(2);
     assert_eq!(tail.lines(), sent);
 }
+
+#[test]
+fn last_finds_the_latest_events_in_sessions_that_are_not_the_most_recently_active() {
+    let relay = Relay::plain();
+    let latest = [timed("idle", 0, 40).build(), timed("quiet", 0, 41).build()];
+    relay.publish(&latest);
+    relay.publish(&[(0, 59), (1, 1), (2, 2)].map(|(seq, second)| timed("set back", seq, second).build()));
+    (10..30).for_each(|second| relay.publish(&[timed(&format!("s{second}"), 0, second).build()]));
+    let address = relay.address();
+    let refuses_whole_list =
+        start_proxy(move |line| (!line.contains("limit=1000") || line.contains("since=")).then_some(address));
+    assert_eq!(lines(refuses_whole_list, &["--last=2", "--no-follow"]), latest);
+}
+
+#[test]
+fn a_new_positions_file_records_the_stored_sessions_without_a_replay() {
+    let relay =
+        Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", scratch("data").display()));
+    relay.publish(&numbered("a", 0..3));
+    relay.publish(&[event("b", 7).build(), unplaced("attention.routed", "b").build()]);
+    let (address, path) = (relay.address(), scratch("positions"));
+    let refuses_replay = start_proxy(move |line| (!line.contains("live=0")).then_some(address));
+    let mut tail =
+        Running::start(client(refuses_replay, None, &["tail", "-n=1", "--positions", path.to_str().unwrap()]));
+    wait_until("tail has subscribed", || relay.count("subscribers") == 1);
+    let live = numbered("c", 0..1);
+    relay.publish(&live);
+    assert_eq!((tail.status(), tail.lines()), (Some(0), live));
+    let saved: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    let saved = saved.iter().map(|entry| (entry["session"].as_str().unwrap(), entry["seq"].as_u64().unwrap()));
+    assert_eq!(saved.collect::<BTreeSet<_>>(), [("a", 2), ("b", 7), ("c", 0)].into());
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::positions::FollowedSessions;
 use super::recent::RecentEvents;
-use crate::commands::client::attributes::EventAttributes;
+use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::commands::client::error::LinkError;
 use crate::commands::client::feed::Feed;
 use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
@@ -176,6 +176,11 @@ impl<'a> Follower<'a> {
                 return Ok(cursor);
             }
         }
+    }
+
+    /// Marks the events up to each position as seen.
+    pub(super) fn skip_to(&mut self, positions: &[(String, EventPosition)]) {
+        positions.iter().for_each(|(session, position)| self.sessions.advance(session, *position));
     }
 
     /// Reads a feed to its end and prints the events that `is_wanted` selects.

@@ -5,24 +5,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use super::history::{HistoryClient, HistoryNotes, SessionEnd};
 use super::subscription::TailSubscription;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
-use crate::commands::http::percent_encode;
-use crate::wire::json::{Value, value_at};
 use crate::wire::rfc3339::unix_ms;
-
-/// Maximum items per page of `/history`.
-const PAGE_ITEMS_MAX: usize = 1000;
-
-/// What the pages of `/history` report besides their items.
-#[derive(Default)]
-pub(super) struct HistoryNotes {
-    /// The first page's cursor, for the events that follow.
-    pub(super) cursor: Option<String>,
-    /// Whether a page left out a damaged event.
-    pub(super) is_damaged: bool,
-}
 
 /// The latest of the events that were offered.
 pub(super) struct LatestEvents {
@@ -43,7 +30,7 @@ impl LatestEvents {
     /// Adds a candidate. The events of each session must be offered in order.
     pub(super) fn offer(&mut self, text: &str, attrs: &EventAttributes<'_>) {
         let time = self.times.entry(attrs.session.to_string()).or_insert(i64::MIN);
-        *time = time_of(attrs).max(*time);
+        *time = unix_ms(&attrs.time).unwrap_or(i64::MIN).max(*time);
         self.offered += 1;
         self.events.insert((*time, self.offered), text.to_owned());
         if self.events.len() > self.count {
@@ -58,67 +45,49 @@ impl LatestEvents {
 
     /// Reads the candidates from `/history`.
     pub(super) fn read_history(&mut self, subscription: &TailSubscription<'_>) -> Result<HistoryNotes, LinkError> {
-        let mut notes = HistoryNotes::default();
+        let mut history = HistoryClient::new(subscription);
         let sessions = match subscription.sessions() {
             Some(named) => named.into_iter().collect::<BTreeSet<_>>().into_iter().collect(),
-            None => self.latest_sessions(subscription, &mut notes)?,
+            None => self.latest_sessions(&mut history)?,
         };
         for session in sessions {
-            let mut newest_first: Vec<String> = Vec::new();
-            let query = format!("session={}&limit={}", percent_encode(&session), self.count.min(PAGE_ITEMS_MAX));
-            read_pages(subscription, &query, &mut notes, |page| {
-                let events: Vec<Value<'_>> =
-                    page.member("events").into_iter().flat_map(|list| list.elements()).collect();
-                newest_first.extend(events.iter().rev().map(|event| event.text.to_owned()));
-                newest_first.len() < self.count
-            })?;
+            let newest_first = history.events(&session, self.count)?;
             newest_first.iter().rev().for_each(|text| self.offer(text, &EventAttributes::read(text)));
         }
-        Ok(notes)
+        Ok(history.into_notes())
     }
 
-    /// Returns the sessions that can hold one of the latest events, the most recently active last.
-    fn latest_sessions(
-        &self,
-        subscription: &TailSubscription<'_>,
-        notes: &mut HistoryNotes,
-    ) -> Result<Vec<String>, LinkError> {
-        // The list is ordered by all activity, but only the events that match count here, so all of it is read.
-        let mut sessions = Vec::new();
-        read_pages(subscription, &format!("limit={PAGE_ITEMS_MAX}"), notes, |page| {
-            let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
-            sessions.extend(entries.filter_map(|entry| {
-                let time = time_of(&EventAttributes::read(entry.member("latest")?.text));
-                Some((time, entry.member("session")?.string()?.into_owned()))
-            }));
-            true
-        })?;
-        sessions.sort_by_key(|(time, _)| Reverse(*time));
-        Ok(sessions.into_iter().take(self.count).rev().map(|(_, session)| session).collect())
-    }
-}
-
-fn time_of(attrs: &EventAttributes<'_>) -> i64 {
-    unix_ms(&attrs.time).unwrap_or(i64::MIN)
-}
-
-/// Passes pages of `/history` to `take` until it returns false. Updates `notes` from each page.
-fn read_pages(
-    subscription: &TailSubscription<'_>,
-    query: &str,
-    notes: &mut HistoryNotes,
-    mut take: impl FnMut(Value<'_>) -> bool,
-) -> Result<(), LinkError> {
-    let mut before = String::new();
-    loop {
-        let text = subscription.link.get(&format!("/history?{}&{query}{before}", subscription.query()))?;
-        let page = value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
-        let word = |name| Some(page.member(name)?.string()?.into_owned());
-        notes.cursor = notes.cursor.take().or_else(|| word("cursor"));
-        notes.is_damaged |= page.member("damaged").is_some_and(|value| value.text == "true");
-        match (take(page), word("next")) {
-            (true, Some(next)) => before = format!("&before={}", percent_encode(&next)),
-            _ => return Ok(()),
+    /// Returns the `count` sessions whose last matching events are the latest, the latest last.
+    fn latest_sessions(&self, history: &mut HistoryClient<'_>) -> Result<Vec<String>, LinkError> {
+        let sample_size = self.count.saturating_mul(2);
+        let sample = latest_first(history.sessions(sample_size, None)?);
+        if sample.len() < sample_size || self.count == 0 {
+            return Ok(sample.into_iter().take(self.count).rev().map(|end| end.session).collect());
         }
+        // The list is ordered by activity and not by `time`, so the sample only shows how far back the result can reach.
+        let since = &sample[self.count - 1].time;
+        let candidates = history.sessions(usize::MAX, unix_ms(since).map(|_| since.as_str()))?;
+        let sampled: HashMap<_, _> = sample.iter().map(|end| (&end.session, unix_ms(&end.time))).collect();
+        let mut sessions = Vec::new();
+        for SessionEnd { session, .. } in latest_first(candidates) {
+            // If a session's clock was set back, `since` has hidden its last event.
+            let last_time = match sampled.get(&session) {
+                Some(time) => *time,
+                None => {
+                    history.events(&session, 1)?.first().and_then(|text| unix_ms(&EventAttributes::read(text).time))
+                }
+            };
+            sessions.extend((last_time >= unix_ms(since)).then_some(session));
+            if sessions.len() == self.count {
+                break;
+            }
+        }
+        sessions.reverse();
+        Ok(sessions)
     }
+}
+
+fn latest_first(mut ends: Vec<SessionEnd>) -> Vec<SessionEnd> {
+    ends.sort_by_cached_key(|end| Reverse(unix_ms(&end.time)));
+    ends
 }

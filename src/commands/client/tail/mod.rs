@@ -8,6 +8,7 @@
 
 mod catch_up;
 mod follower;
+mod history;
 mod latest;
 pub(super) mod positions;
 pub(super) mod recent;
@@ -29,6 +30,7 @@ use crate::ops::config::{CommandArguments, TailFrom, TailWish};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
 use follower::{FeedEnd, Follower};
+use history::HistoryClient;
 use latest::LatestEvents;
 use positions::{FollowedSessions, SavedPosition};
 use subscription::{FROM_BYTES_MAX, TailSubscription};
@@ -187,15 +189,29 @@ impl TailRun<'_, '_> {
     /// Records the positions of the existing sessions. A relay that started while `tail` was waiting for it has only
     /// new events, so nothing is skipped.
     fn skip_history(&mut self, has_cursors: bool) -> Result<(), LinkError> {
+        let has_positions = self.follower.sessions().count() > 0;
+        if has_cursors && !has_positions && self.subscription.has_index()? {
+            return self.skip_listed_sessions();
+        }
         let history =
             if has_cursors { self.subscription.open_at("start", false)?.0 } else { self.subscription.replay()? };
         if self.relay_has_started() {
             return Ok(());
         }
-        let has_positions = self.follower.sessions().count() > 0;
         let cursor = self.follower.skip(history, &mut |_, _| {})?;
         // Positions from `--from` are still to be replayed.
         self.follower.set_cursor(cursor.filter(|_| !has_positions), true);
+        Ok(())
+    }
+
+    /// Does the work of [`Self::skip_history`] without a replay.
+    fn skip_listed_sessions(&mut self) -> Result<(), LinkError> {
+        let mut history = HistoryClient::new(&self.subscription);
+        let positions = history.positions()?;
+        if !self.relay_has_started() {
+            self.follower.skip_to(&positions);
+            self.follower.set_cursor(history.into_notes().cursor, true);
+        }
         Ok(())
     }
 

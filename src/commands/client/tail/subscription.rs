@@ -43,15 +43,25 @@ impl<'a> TailSubscription<'a> {
 
     /// Returns whether the relay advertises cursors, which come with `/history`.
     pub(in crate::commands::client) fn offers_cursors(&self) -> Result<bool, LinkError> {
+        self.advertises(["cursor", "version"], "1")
+    }
+
+    /// Returns whether the relay can list its sessions without reading their events.
+    pub(super) fn has_index(&self) -> Result<bool, LinkError> {
+        self.advertises(["history", "indexed"], "true")
+    }
+
+    /// Returns whether a member of an experimental capability has the JSON text `value`.
+    fn advertises(&self, [capability, member]: [&str; 2], value: &str) -> Result<bool, LinkError> {
         let document = match self.link.get("/.well-known/aep") {
             // A proxy may forward the event endpoints but not this one.
             Err(LinkError::Refused(refusal)) if !refusal.is_temporary() && refusal.status != 401 => return Ok(false),
             other => other?,
         };
         let root = value_at(document.trim_start(), 0);
-        let version =
-            ["capabilities", "experimental", "cursor", "version"].into_iter().fold(root, |at, name| at?.member(name));
-        Ok(version.is_some_and(|version| version.text == "1"))
+        let found =
+            ["capabilities", "experimental", capability, member].into_iter().fold(root, |at, name| at?.member(name));
+        Ok(found.is_some_and(|found| found.text == value))
     }
 
     /// Opens an event stream. `parameters` is appended to its query.

@@ -1,0 +1,103 @@
+//! Reads the pages of `/history` that match the filter of `tail`.
+
+use super::subscription::TailSubscription;
+use crate::commands::client::attributes::{EventAttributes, EventPosition};
+use crate::commands::client::error::LinkError;
+use crate::commands::client::link::FEED_READ_TIMEOUT;
+use crate::commands::http::percent_encode;
+use crate::wire::json::{Value, value_at};
+
+/// Maximum items per page of `/history`.
+const PAGE_ITEMS_MAX: usize = 1000;
+
+/// What the pages of `/history` report besides their items.
+#[derive(Default)]
+pub(super) struct HistoryNotes {
+    /// The first page's cursor, for the events that follow.
+    pub(super) cursor: Option<String>,
+    /// Whether a page left out a damaged event.
+    pub(super) is_damaged: bool,
+}
+
+/// A session, with the time and the position of its last matching event.
+pub(super) struct SessionEnd {
+    pub(super) session: String,
+    pub(super) time: String,
+    position: Option<EventPosition>,
+}
+
+pub(super) struct HistoryClient<'a> {
+    subscription: &'a TailSubscription<'a>,
+    notes: HistoryNotes,
+}
+
+impl<'a> HistoryClient<'a> {
+    pub(super) fn new(subscription: &'a TailSubscription<'a>) -> Self {
+        Self { subscription, notes: HistoryNotes::default() }
+    }
+
+    pub(super) fn into_notes(self) -> HistoryNotes {
+        self.notes
+    }
+
+    /// Lists at least `count` sessions if there are that many, the most recently active first. Older relays ignore
+    /// `since`.
+    pub(super) fn sessions(&mut self, count: usize, since: Option<&str>) -> Result<Vec<SessionEnd>, LinkError> {
+        let since = since.map(|time| format!("&since={}", percent_encode(time))).unwrap_or_default();
+        self.read_pages(&since, count, |page| {
+            let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
+            let ends = entries.filter_map(|entry| {
+                let latest = EventAttributes::read(entry.member("latest")?.text);
+                let session = entry.member("session")?.string()?.into_owned();
+                Some(SessionEnd { session, time: latest.time.into_owned(), position: latest.position })
+            });
+            ends.collect()
+        })
+    }
+
+    /// Returns at least the last `count` events of a session if it has that many, the newest first.
+    pub(super) fn events(&mut self, session: &str, count: usize) -> Result<Vec<String>, LinkError> {
+        self.read_pages(&format!("&session={}", percent_encode(session)), count, |page| {
+            let events: Vec<_> = page.member("events").into_iter().flat_map(|list| list.elements()).collect();
+            events.iter().rev().map(|event| event.text.to_owned()).collect()
+        })
+    }
+
+    /// Returns the last position of each session, the most recently active last.
+    pub(super) fn positions(&mut self) -> Result<Vec<(String, EventPosition)>, LinkError> {
+        let mut positions = Vec::new();
+        for SessionEnd { session, mut position, .. } in self.sessions(usize::MAX, None)?.into_iter().rev() {
+            if position.is_none() {
+                position =
+                    self.events(&session, usize::MAX)?.iter().find_map(|text| EventAttributes::read(text).position);
+            }
+            positions.extend(position.map(|position| (session, position)));
+        }
+        Ok(positions)
+    }
+
+    /// Requests pages until `items_of` has found `count` items in them. `parameters` is appended to the query.
+    fn read_pages<T>(
+        &mut self,
+        parameters: &str,
+        count: usize,
+        items_of: impl Fn(Value<'_>) -> Vec<T>,
+    ) -> Result<Vec<T>, LinkError> {
+        let first = format!("/history?{}&limit={}{parameters}", self.subscription.query(), count.min(PAGE_ITEMS_MAX));
+        let (mut target, mut items) = (first.clone(), Vec::new());
+        loop {
+            // Without an index for the filter, the relay may have to search all of its events.
+            let text = self.subscription.link.get_within(&target, FEED_READ_TIMEOUT)?;
+            let page =
+                value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
+            let word = |name| Some(page.member(name)?.string()?.into_owned());
+            self.notes.cursor = self.notes.cursor.take().or_else(|| word("cursor"));
+            self.notes.is_damaged |= page.member("damaged").is_some_and(|value| value.text == "true");
+            items.extend(items_of(page));
+            match word("next") {
+                Some(next) if items.len() < count => target = format!("{first}&before={}", percent_encode(&next)),
+                _ => return Ok(items),
+            }
+        }
+    }
+}
