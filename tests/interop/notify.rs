@@ -343,3 +343,20 @@ fn invalid_settings_are_explained_without_showing_secrets() {
         );
     }
 }
+
+#[test]
+fn a_stored_session_is_named_without_a_replay_of_the_history() {
+    let (relay, (address, posts)) =
+        (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions()), start_receiver());
+    let started = |seq, data| agent_says("s", seq, "session.started", json!({ "data": data }));
+    relay.publish(&[
+        started(0, json!({"label": "first"})),
+        started(1, json!({"cwd": "/src/api"})),
+        started(2, json!({})),
+    ]);
+    let _notify = Notify::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
+    let pages = relay.metric("history_pages", "");
+    assert!(pages <= 2, "{pages} pages were read from disk");
+    relay.publish(&[failure("s", 3)]);
+    assert_eq!(next(&posts, "200 OK").json()["message"], "coder in api failed");
+}

@@ -5,9 +5,9 @@
 
 use std::collections::HashMap;
 
-use super::alert::{Alert, AlertKind, attribute, excludes_relay, parse_time_ms, shown_name};
+use super::alert::{Alert, AlertKind, attribute, excludes_relay, parse_time_ms, session_name};
 use crate::base::time::whole_ms;
-use crate::commands::client::attributes::{EventAttributes, attribute_text};
+use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::notice;
 use crate::commands::client::tail::positions::session_key;
 use crate::commands::client::tail::recent::RecentEvents;
@@ -165,11 +165,8 @@ impl Agenda {
         self.is_changed |= has_moved || self.alerts.len() != count;
     }
 
-    /// Records a session's label, or else the last part of its working directory.
     fn learn_name(&mut self, attrs: &EventAttributes<'_>) {
-        let member = |name| attrs.data?.member(name).map(attribute_text).filter(|text| !text.is_empty());
-        let directory = || Some(shown_name(member("cwd")?.rsplit('/').find(|part| !part.is_empty())?));
-        let Some(name) = member("label").map(|label| shown_name(&label)).or_else(directory) else { return };
+        let Some(name) = session_name(attrs) else { return };
         if self.names.len() >= NAMES_MAX {
             let oldest = self.named - NAMES_MAX / 2;
             self.names.retain(|_, (_, named)| *named > oldest);

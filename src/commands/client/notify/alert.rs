@@ -119,6 +119,20 @@ impl Alert {
         }
     }
 
+    pub(super) fn shows_session_id(&self) -> bool {
+        self.agent_before_session_id().is_some()
+    }
+
+    pub(super) fn replace_session_id(&mut self, name: &str) {
+        if let Some(agent) = self.agent_before_session_id() {
+            self.who = format!("{agent} in {name}");
+        }
+    }
+
+    fn agent_before_session_id(&self) -> Option<&str> {
+        self.who.strip_suffix(&shown_name(&self.session))?.strip_suffix(" in ")
+    }
+
     pub(super) fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expiry| expiry <= now_ms)
     }
@@ -164,7 +178,7 @@ pub(super) fn excludes_relay(data: Option<Value<'_>>) -> bool {
     channels.is_some_and(|channels| !channels.elements().any(|channel| attribute_text(channel) == "control"))
 }
 
-pub(super) fn shown_name(name: &str) -> String {
+fn shown_name(name: &str) -> String {
     shown(name, NAME_BYTES_MAX)
 }
 
@@ -179,4 +193,11 @@ fn shown(text: &str, bytes_max: usize) -> String {
 /// Parses an RFC 3339 time. A time before 1970 counts as invalid.
 pub(super) fn parse_time_ms(text: &str) -> Option<u64> {
     u64::try_from(rfc3339::unix_ms(text)?).ok()
+}
+
+/// Returns the label in a `session.started` event, or else the last part of its working directory.
+pub(super) fn session_name(attrs: &EventAttributes<'_>) -> Option<String> {
+    let member = |name| attrs.data?.member(name).map(attribute_text).filter(|text| !text.is_empty());
+    let directory = || Some(shown_name(member("cwd")?.rsplit('/').find(|part| !part.is_empty())?));
+    member("label").map(|label| shown_name(&label)).or_else(directory)
 }

@@ -4,16 +4,14 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use super::agenda::FeedPhase;
+use super::names::replay_starts;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::backoff::Backoff;
 use crate::commands::client::error::LinkError;
-use crate::commands::client::feed::Feed;
 use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
-use crate::commands::client::link::FEED_READ_TIMEOUT;
 use crate::commands::client::notice;
 use crate::commands::client::tail::recent::RecentEvents;
 use crate::commands::client::tail::subscription::TailSubscription;
-use crate::commands::http::percent_encode;
 
 /// A feed that lasted this long resets the delay between reconnects.
 const STABLE_TIME: Duration = Duration::from_secs(1);
@@ -28,7 +26,7 @@ pub(super) trait EventSink {
 
 /// Passes the events after `cursor`, or else the new events, to `sink`. Returns only on a permanent failure.
 ///
-/// With `wants_names`, it first passes on the retained `session.started` events.
+/// With `wants_names`, it first passes on the events of [`replay_starts`].
 pub(super) fn run(
     subscription: &TailSubscription<'_>,
     cursor: Option<String>,
@@ -143,9 +141,7 @@ impl CursorFollower<'_, '_> {
 
     /// Reads the starts of the sessions that already exist, because only that event has a session's name.
     fn read_names(&mut self) -> Result<(), Box<dyn Error>> {
-        let filter = percent_encode(r#"{"type":"session.started"}"#);
-        let target = format!("/stream?filter={filter}&capture=redacted&live=0&from=all");
-        let mut feed = Feed::Stream(self.subscription.link.stream(&target, FEED_READ_TIMEOUT)?);
+        let Some(mut feed) = replay_starts(self.subscription.link)? else { return Ok(()) };
         while feed.wait()? {
             while let Some((_, parsed)) = feed.next() {
                 if let ServerMessage::Event(text) = parsed {

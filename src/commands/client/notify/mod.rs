@@ -15,6 +15,7 @@ mod destination;
 mod follow;
 mod hold;
 mod message;
+mod names;
 mod state;
 
 use std::error::Error;
@@ -75,15 +76,16 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     let (report, failure) = mpsc::channel();
     let (mut sink, report_feed) = (AgendaSink { notifier: Arc::clone(&notifier), holds }, report.clone());
     let wants_names = command.format != NotifyFormat::Json;
+    let feed_link = Arc::clone(&link);
     thread::Builder::new().name("feed".to_owned()).spawn(move || {
-        let followed = TailSubscription::new(&link, &wish)
+        let followed = TailSubscription::new(&feed_link, &wish)
             .and_then(|subscription| follow::run(&subscription, cursor, wants_names, &mut sink));
         report_feed.send(followed.map_err(|error| error.to_string()))
     })?;
     let command = command.clone();
-    thread::Builder::new()
-        .name("sender".to_owned())
-        .spawn(move || report.send(notifier.send_alerts(&command, &destination).map_err(|error| error.to_string())))?;
+    thread::Builder::new().name("sender".to_owned()).spawn(move || {
+        report.send(notifier.send_alerts(&command, &link, &destination).map_err(|error| error.to_string()))
+    })?;
     failure.recv()??;
     Ok(0)
 }
@@ -144,17 +146,24 @@ impl Notifier {
     }
 
     /// Sends alerts as they become due. Returns only on a permanent failure.
-    fn send_alerts(&self, command: &NotifyCommand, destination: &Destination) -> Result<(), Box<dyn Error>> {
+    fn send_alerts(
+        &self,
+        command: &NotifyCommand,
+        link: &RelayLink,
+        destination: &Destination,
+    ) -> Result<(), Box<dyn Error>> {
         let is_json = command.format == NotifyFormat::Json;
         let mut retries = PostRetries::default();
         loop {
             let alerts = if is_json { self.wait_for_due(0, 1) } else { self.wait_for_due(GATHER_MS, usize::MAX) };
+            let add_names = |listed: &mut [Alert]| names::add_names(link, listed);
+            let message = (!is_json).then(|| HumanMessage::new(&alerts, command.link.as_ref(), add_names));
             let began = Instant::now();
             // An interrupt between the post and the save would repeat the message after a restart.
             let deferred = interrupt::defer_exit();
-            let outcome = match &alerts[..] {
-                [alert] if is_json => destination.post_event(&alert.key, &alert.event),
-                alerts => destination.post_message(&HumanMessage::new(alerts, command.link.as_ref())),
+            let outcome = match &message {
+                Some(message) => destination.post_message(message),
+                None => destination.post_event(&alerts[0].key, &alerts[0].event),
             };
             let mut progress = self.lock();
             progress.is_failing = !matches!(outcome, PostOutcome::Delivered);
