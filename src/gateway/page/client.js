@@ -38,7 +38,7 @@
  * @property {(status: Status) => void} [onStatus]
  *
  * @typedef {Selection & Handlers} Subscription
- * @typedef {Selection & {limit?: number, before?: string | null, until?: string, signal?: AbortSignal}} PageQuery
+ * @typedef {Selection & {limit?: number, before?: string | null, since?: string, until?: string, signal?: AbortSignal}} PageQuery
  * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true}} Page
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
  * @typedef {{session: string, agent: string, control?: {accepts?: unknown, ack_window_ms?: unknown}}} Claim
@@ -188,9 +188,9 @@ export class RelayClient {
   }
 
   /** @param {PageQuery} query @param {string} [session] */
-  async #get({ filter, capture, limit, before, until, signal }, session) {
+  async #get({ filter, capture, limit, before, since, until, signal }, session) {
     const url = new URL("history", this.#url);
-    const parameters = { session, filter: filter && JSON.stringify(filter), capture, limit, before, until };
+    const parameters = { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until };
     for (const [name, value] of Object.entries(parameters))
       if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
     const token = await this.#token();

@@ -48,11 +48,13 @@ const SCRIPT: &str = concat!(
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
-    let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", SCRIPT, 1);
+    // The comment at the top of each file is only for readers of the source.
+    let script: String = SCRIPT.split_inclusive('\n').filter(|line| !line.starts_with("//")).collect();
+    let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
          frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
-        hash(SCRIPT),
+        hash(&script),
         hash(STYLE)
     );
     let headers = vec![

@@ -68,7 +68,8 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
         let next = event(name, 2).kind(next).text("subject", &format!("q-{name}"));
         [started, asked, next, event(name, 3).kind(last)].map(|event| event.build())
     };
-    // These two precede the recent events.
+    // These four precede the recent events.
+    relay.publish(&[session("unlisted", true, "tool.completed"), session("dormant", false, "tool.completed")].concat());
     relay.publish(&[session("ancient", false, "session.ended"), session("early", true, "tool.completed")].concat());
     for first in (0..100_000).step_by(1000) {
         relay.publish(&Vec::from_iter(
@@ -86,11 +87,14 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for("#questions", "May s0?");
     page.wait_for("#questions", "May early?");
+    page.wait_for("#questions", "May unlisted?");
     wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
-    wait_for_count(&mut page, "#questions .question", 2);
+    wait_for_count(&mut page, "#questions .question", 3);
     let requests = "performance.getEntriesByType('resource').filter(({ name }) => name.includes('/history')).length";
     let requests = page.evaluate(requests).as_u64().unwrap();
     assert!((1..60).contains(&requests), "{requests} requests");
+    relay.publish(&[event("dormant", 4).kind("attention.requested").build()]);
+    page.wait_for("#sessions .name", "dormant label");
     page.fill("#find", "ancient label");
     page.wait_for("#sessions .name", "ancient label");
     assert_eq!(page.complaints(), Vec::<String>::new());
@@ -123,4 +127,22 @@ fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading(
     page.call_browser("Browser.setDownloadBehavior", json!({"behavior": "deny"}));
     page.press("#download", "Download");
     page.wait_for("#extent", "damaged");
+}
+
+#[test]
+fn the_page_lists_older_sessions_on_demand() {
+    let Some(program) = Chromium::find() else { return };
+    let directory = scratch_directory("page-older");
+    let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
+    relay.publish(&Vec::from_iter(
+        (0..1200).map(|number| event(&format!("s{number}"), 0).kind("tool.completed").build()),
+    ));
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#total", "500+");
+    page.press("#more", "Show more");
+    wait_for_count(&mut page, "#sessions li", 1000);
+    page.press("#more", "Show more");
+    wait_for_count(&mut page, "#sessions li", 1200);
+    wait_for_count(&mut page, "#more[hidden]", 1);
+    assert_eq!(page.complaints(), Vec::<String>::new());
 }

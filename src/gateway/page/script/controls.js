@@ -28,9 +28,10 @@ function draw() {
   const { sessions, recent } = follower;
   follower.announce();
   if (view) follower.loader?.want(view.name, true);
-  const listed = sessions.draw();
+  follower.listOlder();
+  const listed = sessions.draw(!!follower.older);
   follower.loader?.wantVisible(listed, !!sessions.search.words.length);
-  $("sessions").ariaBusy = String(!follower.isCurrent || !!follower.loader?.wanted.size);
+  $("sessions").ariaBusy = String(!follower.isCurrent || follower.isListing || !!follower.loader?.wanted.size);
   const session = view && sessions.byName.get(view.name);
   inbox.draw();
   if ((view && session?.activity !== "ended") || [...inbox.open.keys()].some(({ isInTerminal }) => !isInTerminal)) roster.poll();

@@ -3,17 +3,20 @@
 //
 // The page lists the sessions from `/history`. It then replays the few types of event that name sessions and open or
 // close questions, so that it finds every open question however much history there is. Finally, it subscribes to all
-// events from the cursor of the list. If the relay keeps its history on disk, the replay covers only recent events,
-// and `SessionLoader` reads the same types for each older session that the page needs.
-/* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SESSIONS, SessionList, SessionLoader, count, enter,
-   eventsOf, isNarrowed, messageOf, newClient, parseEvent, redraw, relayNow, setText, signIn, span, state */
+// events from the cursor of the list. If the relay keeps its history on disk or in a cluster, the replay covers only
+// recent events, and `SessionLoader` reads the same types for each older session that the page needs. The list then
+// begins with one page, and grows on demand.
+/* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SESSIONS, SESSION_ROWS, SessionList, SessionLoader,
+   base, count, enter, eventsOf, isNarrowed, messageOf, newClient, parseEvent, redraw, relayNow, setText, signIn, span,
+   state */
 /* exported Follower */
 
 const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
 const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
 /** Milliseconds between two searches for the end of a wait in the terminal, while the page receives no tool events. */
 const RECHECK_MS = 3000;
-/** With a history on disk, the number of recent sessions that are searched for open questions in any case. */
+const QUESTION_EVENTS = { type: ["attention.requested", "attention.answered", "attention.resolved", "attention.timeout"] };
+/** The number of sessions that are searched although their last question seems to be over. */
 const SEARCHED_SESSIONS = 500;
 /** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
 const BACKLOG = { age: 5000, wait: 1000 };
@@ -39,6 +42,14 @@ function showLink(kind, text) {
   setText($("link"), text);
 }
 
+/** Returns whether the relay can find events by type without reading all others. @param {AbortSignal} signal */
+async function hasIndex(signal) {
+  const headers = new Headers(state.token ? { authorization: `Bearer ${state.token}` } : {});
+  const response = await fetch(new URL("events", base), { headers, signal });
+  // If a proxy hides the discovery document, a slow search is better than a missed question.
+  return !response.ok || !!(await response.json()).capabilities.experimental.history.indexed;
+}
+
 class Follower {
   /** Brings every event that affects questions, and carries commands. */
   client = newClient();
@@ -49,6 +60,10 @@ class Follower {
   notifier = new Notifier();
   /** Set if the sessions are read one by one. @type {SessionLoader | undefined} */
   loader;
+  /** The `before` value for the sessions that are not listed yet. @type {string | null | undefined} */
+  older;
+  listedCount = 0;
+  isListing = false;
   /** Ends everything that belongs to the current filter and token. */
   watching = new AbortController();
   /** Whether the page has lost events because it could not keep up. */
@@ -69,14 +84,15 @@ class Follower {
 
   /** Returns whether the questions of a session are up to date. @param {string} session */
   knows(session) {
-    return this.isCurrent && !this.loader?.unread.has(session);
+    return this.isCurrent && !this.loader?.isUnread(session);
   }
 
   stop() {
     this.watching.abort();
     this.watching = new AbortController();
-    this.isListed = this.isCurrent = false;
-    this.loader = undefined;
+    this.isListed = this.isListing = this.isCurrent = false;
+    this.loader = this.older = undefined;
+    this.listedCount = 0;
     this.client.close();
     this.listClient.close();
   }
@@ -94,14 +110,16 @@ class Follower {
     for (const session of this.sessions.byName.values()) session.matchMs = undefined;
     try {
       const all = await this.listSessions({ signal });
-      const { cursor, entries } = isNarrowed() ? await this.listSessions({ filter, until, signal }) : all;
+      const shown = isNarrowed() ? await this.listSessions({ filter, until, signal }) : all;
+      const { cursor, entries } = shown;
+      const searched = all.recent ? await this.findQuestions(all.entries, signal) : [];
       if (signal.aborted) return;
-      // The most recently active come last, so that the page forgets them last.
-      for (const { first, latest } of all.entries.toReversed()) for (const event of [first, latest]) this.sessions.apply(event);
-      for (const { first, latest } of entries.toReversed()) for (const event of [first, latest]) this.applyMatch(event);
+      if (all.recent) this.loadSeparately(!!all.next, signal);
+      this.addSessions(all.entries);
+      this.addMatches(shown);
       this.isListed = true;
-      if (all.recent) this.loadSeparately([...entries, ...all.entries], signal);
-      this.followQuestions(all.recent ?? "start", cursor, all.entries);
+      if (state.view) this.loader?.want(state.view.name);
+      this.followQuestions(all.recent ?? "start", cursor, searched);
       if (this.isSplit && !until) this.followEvents(this.listClient, cursor, filter);
       state.view?.reload(this.isSplit);
       const newest = until ? entries.toSorted((a, b) => b.latest.ms - a.latest.ms) : entries;
@@ -123,29 +141,75 @@ class Follower {
   /**
    * Returns the sessions, the most recently active first, and the cursor from which their later events follow.
    * @param {import("../client.js").PageQuery} query
+   * @param {number} wanted How many sessions to list if they are not all in the relay's memory.
    */
-  async listSessions(query) {
+  async listSessions(query, wanted = SESSION_ROWS) {
     /** @type {ListedSession[]} */
     const entries = [];
     let cursor = "";
-    /** Where the recent events start, if the history is on disk. @type {string | undefined} */
+    /** Where the recent events start, if the relay has more than its memory. @type {string | undefined} */
     let recent;
-    /** @type {string | null | undefined} */
-    let before;
-    while (before !== null && entries.length < SESSIONS) {
+    let { before } = query;
+    while (before !== null && entries.length < (recent ? wanted : SESSIONS)) {
       // Payloads are left out, since a session's latest event can be megabytes long.
-      const page = await this.client.sessions({ ...query, capture: "none", limit: 1000, before });
+      const page = await this.client.sessions({ ...query, capture: "none", limit: SESSION_ROWS, before });
       for (const { session, first, latest } of page.sessions)
         entries.push({ session, first: parseEvent("", first), latest: parseEvent("", latest) });
       cursor ||= page.cursor;
       recent ??= page.recent_cursor;
       before = page.next;
     }
-    return { cursor, entries, recent };
+    return { cursor, entries, recent, next: before };
   }
 
-  /** Prepares to read sessions one by one. @param {ListedSession[]} entries @param {AbortSignal} signal */
-  loadSeparately(entries, signal) {
+  /** @param {ListedSession[]} entries */
+  addSessions(entries) {
+    // The most recently active come last, so that the page forgets them last.
+    for (const { first, latest } of entries.toReversed()) for (const event of [first, latest]) this.sessions.apply(event);
+    for (const { session, first } of entries) this.loader?.add(session, first.id);
+  }
+
+  /** Adds a part of the list that matches the filter. @param {{entries: ListedSession[], next?: string | null}} list */
+  addMatches({ entries, next }) {
+    for (const { first, latest } of entries.toReversed()) for (const event of [first, latest]) this.applyMatch(event);
+    for (const { session } of entries) this.loader?.add(session, "");
+    this.listedCount += entries.length;
+    this.older = this.listedCount < SESSIONS ? next : null;
+  }
+
+  /** Lists older sessions if "Show more" or a search needs them. */
+  async listOlder() {
+    const { older: before, sessions, watching: { signal } } = this;
+    if (!before || this.isListing || (sessions.rows <= this.listedCount && !sessions.search.words.length)) return;
+    this.isListing = true;
+    const list = await this.listSessions({ filter: state.filter, until: state.until, before, signal }).catch(() => undefined);
+    if (!list) await new Promise((resolve) => setTimeout(resolve, LIST_RETRY));
+    if (signal.aborted) return;
+    // `before` expires when the relay restarts.
+    if (!list) return void this.start();
+    this.addMatches(list);
+    this.isListing = false;
+    redraw();
+  }
+
+  /**
+   * Returns the names of the sessions that may have an open question.
+   * @param {ListedSession[]} entries The most recently active sessions.
+   * @param {AbortSignal} signal
+   */
+  async findQuestions(entries, signal) {
+    const lastTypes = new Map(entries.map(({ session, latest }) => [session, latest.type]));
+    const isIndexed = await hasIndex(signal);
+    const asked = isIndexed ? (await this.listSessions({ filter: QUESTION_EVENTS, signal }, SESSIONS)).entries : entries;
+    const unended = asked.filter(({ session }) => lastTypes.get(session) !== "session.ended");
+    const waiting = unended.filter(({ latest }) => latest.type === "attention.requested");
+    // An earlier question can outlast a later one, and a question that timed out can continue in the terminal.
+    const doubtful = unended.filter(({ session, latest }) => lastTypes.has(session) || latest.type === "attention.timeout");
+    return [...waiting, ...doubtful.slice(0, SEARCHED_SESSIONS)].map(({ session }) => session);
+  }
+
+  /** Prepares to read sessions one by one. @param {boolean} isPartial @param {AbortSignal} signal */
+  loadSeparately(isPartial, signal) {
     const loader = new SessionLoader(this.client, LIFECYCLE, signal, (stored, live) => {
       const session = stored.map((event) => this.applyQuietly(event)).at(-1);
       if (session && !live.length) this.notifier.skip(session.questions.open);
@@ -153,19 +217,15 @@ class Follower {
       this.announce();
     });
     this.loader = loader;
-    for (const { session, first } of entries) loader.add(session, first.id);
-    if (state.view) loader.want(state.view.name);
+    loader.isPartial = isPartial;
   }
 
-  /** Reads the sessions that may have an open question from before the replay. @param {ListedSession[]} entries */
-  searchOlder(entries) {
+  /** Reads the sessions that may have an open question from before the replay. @param {string[]} names */
+  searchOlder(names) {
     const { loader } = this;
     if (!loader?.isReplaying) return;
     loader.isReplaying = false;
-    for (const { session, latest } of entries) if (/^(attention|control)\./.test(latest.type)) loader.want(session);
-    // An agent can continue with other work while it waits, and a filter can keep its session out of the list.
-    const unended = entries.filter(({ latest }) => latest.type !== "session.ended");
-    for (const { session } of unended.slice(0, SEARCHED_SESSIONS)) loader.want(session);
+    for (const name of [...this.sessions.waiting().map((session) => session.name), ...names]) loader.want(name);
   }
 
   /** @param {string[]} names @param {AbortSignal} signal */
@@ -181,15 +241,15 @@ class Follower {
     if (!signal.aborted) this.recent.prepend(timed.sort((a, b) => a.ms - b.ms).map(({ event }) => event));
   }
 
-  /** @param {string} start @param {string} cursor Where all events start after the replay. @param {ListedSession[]} entries */
-  followQuestions(start, cursor, entries) {
+  /** @param {string} start @param {string} cursor Where all events start after the replay. @param {string[]} searched */
+  followQuestions(start, cursor, searched) {
     this.client.connect({
       cursor: start,
       filter: LIFECYCLE,
       onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
       onGap: ({ reason }) => (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) && this.start(),
       onStatus: (status) => {
-        if (status.state === "live") this.searchOlder(entries);
+        if (status.state === "live") this.searchOlder(searched);
         if (status.state === "live" && !this.isSplit) this.followEvents(this.client, cursor);
         else this.onStatus(status);
       },

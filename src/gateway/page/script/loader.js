@@ -1,13 +1,15 @@
 // @ts-check
 // Reads the names, runs and questions of sessions one session at a time. The page does this if the relay keeps its
-// history on disk, where a replay of all sessions could take minutes.
-/* global QUESTIONS, eventsOf, redraw */
+// history on disk or in a cluster, where a replay of all sessions could take minutes.
+/* global QUESTIONS, SESSIONS, eventsOf, redraw */
 /* exported SessionLoader */
 
 /** Maximum requests in flight. An urgent session need not wait for the others. */
 const LOADS = { usual: 2, urgent: 5 };
 /** Maximum events read per session. Older ones can only change its name. */
 const LOADED_EVENTS = 25 * QUESTIONS;
+/** Maximum names that the loader remembers. It reads a forgotten session again when that is needed. */
+const TRACKED_SESSIONS = 3 * SESSIONS;
 /** Milliseconds before a failed request is repeated. */
 const LOAD_RETRY = 2000;
 
@@ -25,6 +27,8 @@ class SessionLoader {
   earlyRows = 20;
   /** The id of each listed session's first event. @type {Map<string, string>} */
   firstIds = new Map();
+  /** Whether the relay has sessions that are not listed. Any new name may then have earlier events. */
+  isPartial = false;
 
   /**
    * @param {RelayClient} client
@@ -41,14 +45,25 @@ class SessionLoader {
 
   /** @param {string} name @param {string} firstId */
   add(name, firstId) {
+    if (this.firstIds.has(name)) return;
     this.unread.set(name, []);
     this.firstIds.set(name, firstId);
+    if (this.firstIds.size <= TRACKED_SESSIONS) return;
+    const [oldest] = this.firstIds.keys();
+    this.firstIds.delete(oldest);
+    if (!this.wanted.has(oldest)) this.unread.delete(oldest);
+  }
+
+  /** Returns whether a session may have events that the page has yet to read. @param {string} name */
+  isUnread(name) {
+    if (this.isPartial) this.add(name, "");
+    return this.unread.has(name);
   }
 
   /** Reads the sessions whose rows are on the screen, and during a search a few more each time. @param {Session[]} listed @param {boolean} isSearching */
   wantVisible(listed, isSearching) {
     for (const { name, row } of listed) {
-      const box = this.unread.has(name) && !this.wanted.has(name) && row?.getBoundingClientRect();
+      const box = this.isUnread(name) && !this.wanted.has(name) && row?.getBoundingClientRect();
       if (box && box.bottom > 0 && box.top < innerHeight && (!this.isReplaying || this.earlyRows-- > 0)) this.want(name);
     }
     if (isSearching && !this.queue.length) for (const name of [...this.unread.keys()].slice(0, 50)) this.want(name);
@@ -56,7 +71,7 @@ class SessionLoader {
 
   /** Reads a session unless that has been done. @param {string} name */
   want(name, isUrgent = false) {
-    if (!this.unread.has(name)) return;
+    if (!this.isUnread(name)) return;
     const index = this.wanted.has(name) ? this.queue.indexOf(name) : this.queue.push(name) - 1;
     if (isUrgent && index > 0) this.queue.unshift(...this.queue.splice(index, 1));
     this.wanted.add(name);
@@ -66,11 +81,11 @@ class SessionLoader {
   /** Keeps a live event until the earlier events of its session have been read. Returns whether it did. @param {AepEvent} event */
   defer(event) {
     const name = event.session ?? "";
-    const waiting = this.unread.get(name);
+    const waiting = this.isUnread(name) && this.unread.get(name);
     if (!waiting) return false;
     if (this.isReplaying && !this.wanted.has(name)) {
       // A replay that has a session's first event has the others too.
-      if (this.firstIds.get(name) === event.id) this.unread.delete(name);
+      if (this.firstIds.get(name) === event.id || (event.epoch === 0 && event.seq === 0)) this.unread.delete(name);
       return false;
     }
     // The relay has stored these events too, so the request finds any that are dropped here.

@@ -165,8 +165,8 @@ class SessionList {
     this.rows += SESSION_ROWS;
   }
 
-  /** Draws the list, and returns the sessions in it. */
-  draw() {
+  /** Draws the list, and returns the sessions in it. @param {boolean} hasOlder Whether the relay has more. */
+  draw(hasOlder) {
     const listed = [...this.byName.values()]
       .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.questions.open.length)
       .filter((session) => this.search.findsText(`${session.description}\n${session.status}`))
@@ -180,8 +180,8 @@ class SessionList {
     const shown = listed.slice(0, this.rows).map(({ session }) => session);
     arrange($("sessions"), shown.map((session) => session.render()));
     $("sessions").dataset.empty = isNarrowed() || this.byName.size ? "No session matches." : "Sessions appear here when an agent connects.";
-    $("total").textContent = listed.length ? count(listed.length) : "";
-    $("more").hidden = listed.length <= this.rows;
+    $("total").textContent = listed.length ? count(listed.length) + (hasOlder ? "+" : "") : "";
+    $("more").hidden = listed.length <= this.rows && !hasOlder;
     return shown;
   }
 }
