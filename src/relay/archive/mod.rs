@@ -4,6 +4,8 @@
 //! and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies the
 //! thread and the time, so that the simulation can run the same code step by step.
 
+mod convert;
+mod disk;
 pub(crate) mod import;
 mod pages;
 mod sessions;
@@ -326,7 +328,7 @@ fn incoming<'a>(event: &Event<'a>) -> Option<IncomingEvent<'a>> {
         session: event.session()?,
         // A command's `agent` names its sender, not the session's agent.
         agent: if event.scope() == Scope::Command { 0 } else { agent_hash(event.agent()) },
-        position: event.position().map(sessions::placement_of),
+        position: event.position().map(convert::placement_of),
         identity: identity.finish().cast_signed(),
         time_ms: event.time_ms(),
         json: event.raw(),
