@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use super::nats::StoredRecord;
-use super::record::first_arrival;
+use super::record::{ClusterNote, first_arrival};
 use crate::relay::cursor::TAG_MIN;
 
 /// Above this many relays, the longest silent one is forgotten. Its cursors then get a gap notice.
@@ -72,8 +72,19 @@ impl IssuerTable {
         }
     }
 
+    /// Handles a note of the relay `instance`, given its record's sequence number and time.
+    pub(super) fn on_note(&mut self, instance: u64, note: &ClusterNote, (sequence, time_ms): (u64, u64)) {
+        if let ClusterNote::Join { lost_until_ms, .. } = note {
+            lost_until_ms.iter().for_each(|until_ms| self.revoke(*until_ms));
+            self.on_join(instance, sequence);
+        }
+        if let ClusterNote::Join { tag, .. } | ClusterNote::Beat { tag, .. } = note {
+            self.on_tag(instance, *tag, time_ms);
+        }
+    }
+
     /// Handles the `Join` of the relay `instance`, which is stored at `sequence`.
-    pub(super) fn on_join(&mut self, instance: u64, sequence: u64) {
+    fn on_join(&mut self, instance: u64, sequence: u64) {
         for (_, other) in self.issuers.iter_mut().filter(|(other, _)| **other != instance) {
             other.end.get_or_insert(sequence);
         }
@@ -81,7 +92,7 @@ impl IssuerTable {
     }
 
     /// Notes a relay's tag, which replaces its earlier one. Relays of earlier versions have none.
-    pub(super) fn on_tag(&mut self, instance: u64, tag: Option<u16>, time_ms: u64) {
+    fn on_tag(&mut self, instance: u64, tag: Option<u16>, time_ms: u64) {
         let is_new = |tag: &u16| self.issuers.get(&instance).is_none_or(|known| known.tag != *tag);
         let Some(tag) = tag.filter(is_new) else { return };
         if self.issuers.len() >= ISSUERS_MAX

@@ -14,13 +14,13 @@
 //! - `node` is the cluster thread's main loop, which tracks the other relays (`members`), their agents (`claims`) and
 //!   commands in flight (`commands`).
 //! - `issuers` decides which cursors are still valid after NATS has reused sequence numbers.
-//! - `history` loads old events from NATS when they are no longer in the relay's memory.
+//! - `archive` loads old events from NATS when they are no longer in the relay's memory.
 
+mod archive;
 mod claims;
 mod commands;
 mod continuity;
 mod feed;
-mod history;
 mod issuers;
 mod members;
 mod nats;
@@ -28,8 +28,8 @@ mod node;
 mod record;
 mod writer;
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -45,6 +45,7 @@ use crate::relay::mail::RelayMail;
 use crate::relay::mail::cluster::{ByteCount, ClusterLink, ClusterRequest};
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::{Relay, Shared};
+use archive::catalog::StreamCatalog;
 use nats::{NatsLogin, NatsStream, OpenFailure};
 use node::ClusterNode;
 
@@ -67,6 +68,8 @@ struct ClusterContext {
     settings: ClusterSettings,
     stream: NatsStream,
     origin: feed::StreamOrigin,
+    /// Only this thread locks it, and never across an `await`.
+    catalog: Mutex<StreamCatalog>,
     shared: Arc<Shared>,
     link: Arc<ClusterLink>,
     post: PostToCore,
@@ -75,6 +78,10 @@ struct ClusterContext {
 }
 
 impl ClusterContext {
+    fn catalog(&self) -> MutexGuard<'_, StreamCatalog> {
+        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn post(&self, core: CoreId, notice: impl Into<RelayNotice>) {
         (self.post)(core, notice.into().into());
     }
@@ -119,6 +126,7 @@ impl ClusterThread {
             oversized_posts: Mutex::default(),
             is_available: AtomicBool::new(stream.is_some()),
             is_ready: AtomicBool::new(false),
+            disordered: AtomicU64::new(0),
         });
         let shared = attach(relays, &link).ok_or("the relay has no event-loop threads")?;
         let ((refilling, refilled), (alive, ended)) = (mpsc::channel(), mpsc::channel());
@@ -134,6 +142,7 @@ impl ClusterThread {
                 settings,
                 stream,
                 origin: feed::StreamOrigin::default(),
+                catalog: Mutex::new(StreamCatalog::new(shared.limits.cluster_cold_bytes_max / 3)),
                 shared,
                 link,
                 post,

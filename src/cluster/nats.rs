@@ -291,6 +291,11 @@ impl NatsStream {
         Ok(sent.await.inspect_err(|_| self.limits.stale.notify_one()).map_err(text)?.sequence)
     }
 
+    /// Returns the sequence number of the oldest record that NATS has not discarded.
+    pub(super) async fn first_sequence(&self) -> Result<u64, String> {
+        Ok(self.find().await?.ok_or("the stream has been deleted")?.state.first_sequence)
+    }
+
     /// Returns the sequence number of a subject's newest record.
     pub(super) async fn last_of(&self, subject: &str) -> Result<Option<u64>, String> {
         let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(text)?;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::engine::service::{ConnId, CoreId};
+use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::{CommandId, HandoverResult};
 
@@ -126,6 +127,18 @@ pub(super) enum RecordLine<'a> {
     Event(&'a [u8]),
     Note(ClusterNote, &'a [u8]),
     Invalid,
+}
+
+impl<'a> RecordLine<'a> {
+    /// Returns the valid event or delivered command that the line adds to the history.
+    pub(super) fn event(&self, parser: &'a mut Parser) -> Option<Event<'a>> {
+        let (raw, is_command) = match *self {
+            Self::Event(raw) => (raw, false),
+            Self::Note(ClusterNote::Settled { result: HandoverResult::Delivered, .. }, raw) => (raw, true),
+            Self::Note(..) | Self::Invalid => return None,
+        };
+        parser.parse(raw).ok().filter(|event| (event.scope() == Scope::Command) == is_command)
+    }
 }
 
 /// Why a message in the stream cannot be read.

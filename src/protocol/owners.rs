@@ -171,6 +171,14 @@ impl CoreNumbers {
         }
     }
 
+    pub(crate) fn max(&self) -> Option<u64> {
+        self.numbers.iter().copied().max()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (CoreId, u64)> {
+        self.cores.iter().zip(self.numbers.iter().copied())
+    }
+
     pub(crate) fn min(&self) -> Option<u64> {
         self.numbers.iter().copied().min()
     }

@@ -163,11 +163,14 @@ pub(crate) struct CursorTags {
 }
 
 impl CursorTags {
-    /// Returns whether a cursor can be resumed. One that precedes all records read gets a gap notice in any case.
-    fn accepts(&self, tag: u16, highest: u64) -> bool {
-        highest < self.unseen || self.valid.iter().any(|(valid, end)| *valid == tag && highest < *end)
+    fn is_valid(&self, tag: u16, highest: u64) -> bool {
+        self.valid.iter().any(|(valid, end)| *valid == tag && highest < *end)
     }
 }
+
+/// The tag and the highest entry of a cursor that precedes the records which the cores have seen. Only the archive can
+/// tell whether it is valid.
+pub(crate) type UncheckedTag = (u16, u64);
 
 /// An earlier process whose events are in the stored history.
 #[derive(Debug, Clone, Copy)]
@@ -207,6 +210,8 @@ pub struct CursorTimeline {
     stored: Vec<StoredProcess>,
     /// Whether other relays, with any number of cores, use the same id and the same keys for their owners.
     is_shared: bool,
+    /// Whether the disk or NATS holds the events, with arrival numbers that are unique across owners.
+    has_archive: bool,
     /// Added to a cursor's entry, this gives this relay's arrival number.
     offset: u64,
     /// This relay has not seen the events up to this cursor entry.
@@ -224,6 +229,7 @@ impl CursorTimeline {
             predecessors: Vec::new(),
             stored: Vec::new(),
             is_shared: false,
+            has_archive: false,
             offset: 0,
             unseen: 0,
             tags: None,
@@ -233,7 +239,7 @@ impl CursorTimeline {
     /// Returns the timeline of a relay that has read a NATS stream from after the cursor entry `unseen`.
     #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
     pub(crate) fn of_stream(id: u64, owners: Owners, offset: u64, unseen: u64) -> Self {
-        Self { is_shared: true, offset, unseen, ..Self::of_process(id, owners) }
+        Self { is_shared: true, has_archive: true, offset, unseen, ..Self::of_process(id, owners) }
     }
 
     /// Returns a stream's timeline that tags its cursors, and checks the tags of the cursors that it resolves.
@@ -250,7 +256,7 @@ impl CursorTimeline {
 
     /// Returns this timeline as the continuation of a stored history.
     pub(crate) fn continuing_stored(&self, stored: Vec<StoredProcess>) -> Self {
-        Self { stored, ..self.clone() }
+        Self { stored, has_archive: true, ..self.clone() }
     }
 
     /// Returns `start`, with a cursor from an imported snapshot replaced by its equivalent in the stored history.
@@ -277,9 +283,17 @@ impl CursorTimeline {
         self.offset
     }
 
-    /// Returns whether the timeline has events from before this relay began to read it.
-    pub(crate) fn has_unseen_events(&self) -> bool {
-        self.unseen > 0
+    pub(crate) fn has_archive(&self) -> bool {
+        self.has_archive
+    }
+
+    pub(crate) fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    /// Returns the arrival number up to which this relay has not buffered the stream's events, or 0.
+    pub(crate) fn unseen_arrival(&self) -> u64 {
+        self.offset + self.tags.as_ref().map_or(self.unseen, |tags| tags.unseen)
     }
 
     /// Returns the cursor that follows these arrival numbers, one for each owner.
@@ -306,7 +320,8 @@ impl CursorTimeline {
         }
         let (lowest, highest) = (*cursor.arrivals.iter().min()?, *cursor.arrivals.iter().max()?);
         let tags = self.tags.as_ref().filter(|_| tag != 0);
-        if tags.is_some_and(|tags| !tags.accepts(tag, highest)) {
+        let unchecked = tags.filter(|tags| !tags.is_valid(tag, highest));
+        if unchecked.is_some_and(|tags| highest >= tags.unseen) {
             return None;
         }
         let local = |entry: u64| entry.min(end).saturating_add(self.offset);
@@ -315,7 +330,9 @@ impl CursorTimeline {
             arrivals: cursor.arrivals.iter().copied().map(local).collect(),
             range: (local(lowest), local(highest)),
             has_same_owners: timeline == self.id() && cores == self.owners.cores(),
-            precedes_unseen: highest > end || lowest < tags.map_or(self.unseen, |tags| tags.unseen),
+            // Without a tag, nothing shows whether the records that this relay has not seen were replaced.
+            is_doubtful: highest > end || (tags.is_none() && highest > 0 && lowest < self.unseen),
+            unchecked: unchecked.map(|_| (tag, highest)),
         }))
     }
 }
@@ -329,7 +346,8 @@ pub struct ResumePoint {
     /// The lowest and the highest of `arrivals`.
     range: (u64, u64),
     has_same_owners: bool,
-    precedes_unseen: bool,
+    is_doubtful: bool,
+    unchecked: Option<UncheckedTag>,
 }
 
 impl ResumePoint {
@@ -345,9 +363,13 @@ impl ResumePoint {
         own.map_or(self.range, |own| (*own, *own))
     }
 
-    /// Returns whether the consumer has missed events that this relay never saw, or has seen some that it lost.
-    pub(crate) fn precedes_unseen(&self) -> bool {
-        self.precedes_unseen
+    /// Returns whether the cursor may cover events that were lost, and whose arrival numbers were used again.
+    pub(crate) fn is_doubtful(&self) -> bool {
+        self.is_doubtful
+    }
+
+    pub(crate) fn unchecked_tag(&self) -> Option<UncheckedTag> {
+        self.unchecked
     }
 }
 

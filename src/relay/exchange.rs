@@ -5,8 +5,8 @@
 //!   iterations.
 //! - A WebSocket that waits for a reply is resumed only after the reply has been queued.
 
+mod archive;
 pub(crate) mod cluster;
-mod stored;
 
 use tracing::warn;
 
@@ -123,8 +123,8 @@ impl Relay {
                     self.reader.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, sub, *page);
                 }
                 PageRequester::History(number) => {
-                    if let Some(cursor) = page.next {
-                        self.histories.on_page(out.outbox(), &mut self.sent, from, number, cursor);
+                    if let Some(progress) = page.next {
+                        self.histories.on_page(out.outbox(), &mut self.sent, from, number, progress);
                     }
                 }
             },
@@ -161,8 +161,9 @@ impl Relay {
         match notice {
             RelayNotice::Cluster(mail) => self.on_cluster_mail(out, mail),
             RelayNotice::Archive(mail) => self.on_archive_mail(mail),
-            RelayNotice::ColdPage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
-            RelayNotice::ColdFailed(requester) => self.on_cold_failure(out, requester),
+            RelayNotice::ArchivePage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
+            RelayNotice::PageFailed(requester) => self.on_page_failure(out, requester),
+            RelayNotice::Expired(arrival) => self.owner.push(from, OwnerInput::Expire(arrival)),
             RelayNotice::Unstored(receipt) => self.on_unstored(out, from, receipt),
             RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
             RelayNotice::ClaimsLapsed(offer) => self.restore_claims(offer.to.1, offer.sessions),
@@ -170,9 +171,9 @@ impl Relay {
         }
     }
 
-    /// Tells a client to retry, because its page could not be read from NATS or from the disk.
+    /// Tells a client to retry, because its page could not be read.
     #[cold]
-    fn on_cold_failure(&mut self, out: &mut dyn Outbox, requester: PageRequester) {
+    fn on_page_failure(&mut self, out: &mut dyn Outbox, requester: PageRequester) {
         match requester {
             PageRequester::History(number) => {
                 if let Some(conn) = self.histories.abandon(number) {

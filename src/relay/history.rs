@@ -1,16 +1,19 @@
 //! `GET /history` on the client's core: checks the request, queries every owner and merges the results
-//! (`docs/protocol-activity.md` §11). `owner/history.rs` is the owners' side.
+//! (`docs/protocol-activity.md` §11). `replay/history.rs` reads the stores.
+//!
+//! An archive lists the sessions of all owners in one query, once each owner has reported its arrival number.
 
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox, Response};
 use crate::protocol::AccessRefusal;
-use crate::protocol::owners::Owners;
+use crate::protocol::owners::{CoreMask, CoreNumbers, Owners};
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::buffer::Key;
@@ -19,7 +22,8 @@ use crate::relay::event::Capture;
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::relay::mail::history::{EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing};
-use crate::relay::mail::page::{Cursor, HistorySource, PageMemory, PageRequest, PageRequester, ReplayPhase};
+use crate::relay::mail::page::{PageMemory, PageRequest, PageRequester};
+use crate::relay::mail::progress::{GapNotices, JointRange, ReadProgress, ReplayPhase};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::stream::{self, SubscriptionLimits};
 use crate::wire::http1::answer::json_response;
@@ -34,10 +38,11 @@ const LIMIT_MAX: usize = 1000;
 const PAGE_BYTES: usize = 1 << 20;
 /// Queries that one core runs at a time, which limits their memory. Further requests wait.
 const RUNNING_MAX: usize = 8;
-/// How many arrival numbers `recent_cursor` precedes `cursor` by.
+/// How many arrival numbers `recent_cursor` precedes `cursor` by, on disk.
 const RECENT_EVENTS: u64 = 100_000;
 
 const UNTIL_RULE: &str = "until: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";
+const SINCE_RULE: &str = "since: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";
 const BEFORE_RULE: &str = "before: must be the `next` value of an earlier response to the same query";
 const BEFORE_EXPIRED: &str = "before: the relay has restarted since this value was made; request the first page again";
 
@@ -48,9 +53,7 @@ pub(super) struct HistoryRequest {
     limit: usize,
     publish: Option<GrantList>,
     subject: HistorySubject,
-    until_ms: Option<i64>,
-    /// Whether the relay keeps its history on disk.
-    is_stored: bool,
+    times: RangeInclusive<i64>,
 }
 
 #[derive(Debug)]
@@ -78,8 +81,10 @@ impl HistoryRequest {
             Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().unwrap_or(LIMIT_MAX),
             Some(_) => return Err(bad_request("limit: must be a whole number, 0 or more")),
         };
-        let until_ms = parameter("until").map(|text| rfc3339::unix_ms(&text).ok_or_else(|| bad_request(UNTIL_RULE)));
-        let until_ms = until_ms.transpose()?;
+        let time = |name, rule, default| {
+            parameter(name).map_or(Ok(default), |text| rfc3339::unix_ms(&text).ok_or_else(|| bad_request(rule)))
+        };
+        let times = time("since", SINCE_RULE, i64::MIN)?..=time("until", UNTIL_RULE, i64::MAX)?;
         let before = parameter("before");
         let subject = match target.first_lossy("session") {
             Some(session) => {
@@ -99,56 +104,51 @@ impl HistoryRequest {
             grants.read.restrict(&mut filter, &mut ceiling);
         }
         let publish = grants.map(|grants| grants.publish.clone());
-        Ok(Self {
-            filter: Arc::new(filter),
-            ceiling,
-            limit: limit.min(LIMIT_MAX),
-            publish,
-            subject,
-            until_ms,
-            is_stored: false,
-        })
+        Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject, times })
     }
 
-    pub(super) fn of_stored(self, is_stored: bool) -> Self {
-        Self { is_stored, ..self }
+    /// Returns the list to read, unless the request is for none.
+    fn session_listing(&self, timeline: &CursorTimeline) -> Option<HistoryTarget> {
+        let (HistorySubject::Sessions(before), 1..) = (&self.subject, self.limit) else { return None };
+        let before = before.map_or(u64::MAX, |(_, rank)| rank.saturating_add(timeline.offset()));
+        Some(HistoryTarget::Sessions(SessionListing { before: Some(before), ..SessionListing::default() }))
     }
 
-    fn query(&self, owner: CoreId, owners: &Owners, offset: u64) -> HistoryQuery {
-        let (target, bytes_max) = match &self.subject {
-            HistorySubject::Sessions(_) if self.limit == 0 => (HistoryTarget::Nothing, 0),
-            HistorySubject::Sessions(before) => {
-                let before = before.map_or(u64::MAX, |(_, rank)| rank.saturating_add(offset));
-                let listing = SessionListing { before, ..SessionListing::default() };
-                // Twice an even share fills most pages, although sessions are not spread evenly.
-                (HistoryTarget::Sessions(listing), PAGE_BYTES.min(2 * PAGE_BYTES / owners.cores()))
-            }
-            HistorySubject::Events(session, before) if owners.owner_of(&**session) == owner => {
-                let before = before.map(|key| key.with_arrival(key.arrival().saturating_add(offset)));
-                let listing = EventListing {
-                    session: Arc::clone(session),
-                    publish: self.publish.clone(),
-                    asked_before: before,
-                    before,
-                    oldest_item: None,
-                    last: None,
-                    lowest: None,
-                    evicted: false,
-                };
-                (HistoryTarget::Events(listing), PAGE_BYTES)
-            }
-            HistorySubject::Events(..) => (HistoryTarget::Nothing, 0),
-        };
-        let found = HistoryItems::default();
-        HistoryQuery {
+    fn query(&self, target: HistoryTarget, bytes_max: usize) -> Box<HistoryQuery> {
+        Box::new(HistoryQuery {
             ceiling: self.ceiling,
             limit: self.limit,
             bytes_max,
             target,
             until: None,
-            until_ms: self.until_ms,
-            found,
-        }
+            cached_after: None,
+            times: self.times.clone(),
+            found: HistoryItems::default(),
+        })
+    }
+
+    /// Returns the first query for an owner.
+    fn owner_query(&self, owner: CoreId, owners: &Owners, timeline: &CursorTimeline) -> ReadProgress {
+        let mut query = match (&self.subject, self.session_listing(timeline)) {
+            // Twice an even share fills most pages, although sessions are not spread evenly.
+            (_, Some(list)) if !timeline.has_archive() => {
+                self.query(list, PAGE_BYTES.min(2 * PAGE_BYTES / owners.cores()))
+            }
+            (HistorySubject::Events(session, before), _) if owners.owner_of(&**session) == owner => {
+                let listing = EventListing {
+                    session: Arc::clone(session),
+                    publish: self.publish.clone(),
+                    before: before.map(|key| key.with_arrival(key.arrival().saturating_add(timeline.offset()))),
+                    oldest_item: None,
+                    last: None,
+                    evicted: false,
+                };
+                self.query(HistoryTarget::Events(listing), PAGE_BYTES)
+            }
+            _ => self.query(HistoryTarget::Nothing, 0),
+        };
+        query.cached_after = (timeline.is_shared() && matches!(self.subject, HistorySubject::Sessions(_))).then_some(0);
+        ReadProgress::new(ReplayPhase::History(query), 0, GapNotices::None, false)
     }
 }
 
@@ -170,7 +170,7 @@ pub(super) fn unreadable() -> Response {
 /// A request whose queries have been sent to the owners.
 #[derive(Debug)]
 struct RunningRequest {
-    /// `None` if the client has gone while its queries wait for the disk.
+    /// `None` if the client has gone while its queries wait for the archive.
     conn: Option<ConnId>,
     /// The number of queries that have not come back yet.
     in_flight: usize,
@@ -178,6 +178,23 @@ struct RunningRequest {
     timeline: Arc<CursorTimeline>,
     /// Each owner's query, once it is finished.
     parts: Vec<Option<Box<HistoryQuery>>>,
+}
+
+impl RunningRequest {
+    /// Returns the query that lists the archive's sessions, if that is still to do. It replaces the part of `owner`.
+    fn archive_listing(&self, owner: CoreId) -> Option<ReadProgress> {
+        let list = self.request.session_listing(&self.timeline).filter(|_| self.conn.is_some())?;
+        let own =
+            self.parts[usize::from(owner.0)].as_ref().filter(|own| matches!(own.target, HistoryTarget::Nothing))?;
+        let mut query = self.request.query(list, PAGE_BYTES);
+        (query.until, query.cached_after) = (own.until, own.cached_after);
+        let mut until = CoreNumbers::new(CoreMask::all(self.parts.len()), 0);
+        for (core, part) in (0..).map(CoreId).zip(self.parts.iter().flatten()) {
+            until.set(core, part.until.unwrap_or(0));
+        }
+        let range = JointRange { until, ..JointRange::default() };
+        Some(ReadProgress::joint(ReplayPhase::History(query), range, GapNotices::None))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -207,7 +224,7 @@ impl HistoryRequests {
             self.waiting.retain(|(other, _)| *other != conn);
             // Queries keep their place until they are back, or clients that hang up could queue any number of them.
             self.running.retain(|_, running| {
-                running.conn.take_if(|other| *other == conn).is_none() || running.request.is_stored
+                running.conn.take_if(|other| *other == conn).is_none() || running.timeline.has_archive()
             });
         }
     }
@@ -234,10 +251,7 @@ impl HistoryRequests {
             }
             self.next_number = self.next_number.wrapping_add(1);
             for owner in owners.every_core() {
-                let phase = ReplayPhase::History(Box::new(request.query(owner, owners, timeline.offset())));
-                let cursor =
-                    Cursor { snapshot: 0, announce: false, live: false, phase, source: HistorySource::Undecided };
-                send(sent, owner, self.next_number, &request, cursor);
+                send(sent, owner, self.next_number, &request, request.owner_query(owner, owners, timeline));
             }
             let parts = owners.every_core().map(|_| None).collect();
             let timeline = Arc::clone(timeline);
@@ -253,13 +267,18 @@ impl HistoryRequests {
         sent: &mut RelayMailQueue,
         owner: CoreId,
         number: u32,
-        cursor: Cursor,
+        progress: ReadProgress,
     ) {
         let Some(running) = self.running.get_mut(&number) else { return };
-        match cursor.phase {
+        match progress.phase {
             _ if running.conn.is_none() => {}
             ReplayPhase::History(query) if query.found.is_finished => running.parts[usize::from(owner.0)] = Some(query),
-            _ => return send(sent, owner, number, &running.request, cursor),
+            _ => return send(sent, owner, number, &running.request, progress),
+        }
+        if running.in_flight == 1
+            && let Some(listing) = running.archive_listing(owner)
+        {
+            return send(sent, owner, number, &running.request, listing);
         }
         running.in_flight -= 1;
         if running.in_flight == 0
@@ -271,9 +290,10 @@ impl HistoryRequests {
     }
 }
 
-fn send(sent: &mut RelayMailQueue, owner: CoreId, number: u32, request: &HistoryRequest, cursor: Cursor) {
+fn send(sent: &mut RelayMailQueue, owner: CoreId, number: u32, request: &HistoryRequest, progress: ReadProgress) {
     let requester = PageRequester::History(number);
-    let request = PageRequest { requester, filter: Arc::clone(&request.filter), cursor, memory: PageMemory::default() };
+    let request =
+        PageRequest { requester, filter: Arc::clone(&request.filter), progress, memory: PageMemory::default() };
     sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(Box::new(request)))));
 }
 
@@ -291,9 +311,13 @@ fn response(running: RunningRequest) -> Response {
     }
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
     body.string("cursor", &timeline.cursor(arrivals()).text());
-    if request.is_stored {
-        let recent = timeline.cursor(arrivals().map(|arrival| arrival.saturating_sub(RECENT_EVENTS)));
-        body.string("recent_cursor", &recent.text());
+    // NATS has no index by type, so a cluster offers what it can replay from memory.
+    let recent = |part: &HistoryQuery| {
+        let on_disk = part.until.filter(|_| timeline.has_archive() && !timeline.is_shared());
+        on_disk.map(|arrival| arrival.saturating_sub(RECENT_EVENTS)).or(part.cached_after)
+    };
+    if let Some(recent) = parts.iter().map(|part| recent(part)).collect::<Option<Vec<_>>>() {
+        body.string("recent_cursor", &timeline.cursor(recent.into_iter()).text());
     }
     let fields = vec![("cache-control", Cow::Borrowed("no-store")), ("vary", Cow::Borrowed("accept-encoding"))];
     json_response(200, fields, body.finish())

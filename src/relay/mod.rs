@@ -19,6 +19,7 @@ pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
 pub(crate) mod cursor;
+pub(crate) mod directory;
 pub(crate) mod endpoints;
 mod erase;
 pub(crate) mod error;
@@ -77,7 +78,7 @@ use crate::relay::mail::RelayMailQueue;
 use crate::relay::owner::Owner;
 // Exported for `benches/buffer.rs`.
 #[doc(hidden)]
-pub use crate::relay::owner::directory::Directory;
+pub use crate::relay::directory::Directory;
 use crate::relay::party::parties::Parties;
 use crate::relay::party::roster::{ConnectionLists, ListRequest};
 use crate::relay::party::socket::{self, DeferredMessage};
@@ -249,7 +250,7 @@ impl Relay {
             ActivityEndpoint::History => {
                 match HistoryRequest::parse(request.target, SubscriptionLimits::of(&self.shared.limits), principal) {
                     Ok(request) => {
-                        self.request_history(conn, request.of_stored(self.owner.has_archive()));
+                        self.request_history(conn, request);
                         Verdict::Later
                     }
                     Err(response) => Verdict::Respond(response),

@@ -17,7 +17,7 @@ use super::event::{Attribute, Capture, Position, loose};
 use super::filter::{Filter, FilterFault};
 use crate::protocol::refusal::Refusal;
 use crate::relay::frames::cursor;
-use crate::relay::mail::page::Asked;
+use crate::relay::mail::progress::Asked;
 use crate::relay::reader::consumers::{REASON_SHUTDOWN, SubscriptionSpec, retry_ms};
 use crate::relay::reader::subscription::SubscriptionStart;
 

@@ -1,6 +1,10 @@
 //! Applies one record of the stream: events go to their owner cores, and notes update the cluster's state.
 
+use std::sync::Arc;
+
 use super::ClusterNode;
+use crate::cluster::archive::backfill;
+use crate::cluster::archive::catalog::StreamNumbering;
 use crate::cluster::continuity::RecordOrder;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{
@@ -31,14 +35,17 @@ impl ClusterNode {
         if self.view.first == 0 {
             (self.view.first, self.view.origin) = (stored.sequence, self.context.origin.get());
             self.send_timeline();
+            self.restart_catalog();
             self.cores.skip_to(first_arrival(self.view.base + stored.sequence));
         }
         (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
+        self.context.catalog().on_record(stored.sequence, is_repeat);
         self.commands.advance(stored.time_ms);
         self.context.metrics.cluster_records.increment();
         self.context.metrics.cluster_lag_records.set(stored.pending);
         if stored.payload.trim_ascii_end() == RESTORED {
             self.view.origin.1 = self.view.origin.1.max(stored.sequence);
+            self.context.catalog().revoke_tags(u64::MAX);
             return self.view.issuers.revoke(u64::MAX);
         }
         let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };
@@ -53,6 +60,16 @@ impl ClusterNode {
             self.update_timeline().await;
             let arrival = first_arrival(self.view.base + stored.sequence) - 1;
             self.cores.broadcast(|| FeedItem::Progress(arrival));
+        }
+    }
+
+    /// Begins the catalog at the feed's first record, and has the earlier ones added in the background.
+    fn restart_catalog(&mut self) {
+        let (numbering, first) = (StreamNumbering(self.view.base), self.view.first);
+        let mut catalog = self.context.catalog();
+        catalog.restart(numbering, first);
+        if !catalog.is_complete() {
+            self.view.backfill.spawn(backfill::run(Arc::clone(&self.context), numbering, first));
         }
     }
 
@@ -71,9 +88,8 @@ impl ClusterNode {
         }
         for (arrival, line) in record.lines(index) {
             let applied = match line {
-                RecordLine::Event(raw) => {
-                    let event = self.parser.parse(raw).ok().filter(|event| event.scope() != Scope::Command);
-                    event.map(|event| self.cores.event(event, arrival, None))
+                RecordLine::Event(_) => {
+                    line.event(&mut self.parser).map(|event| self.cores.event(event, arrival, None))
                 }
                 RecordLine::Note(note, attachment) => self.apply_note(record.instance, note, attachment, arrival),
                 RecordLine::Invalid => None,
@@ -85,19 +101,17 @@ impl ClusterNode {
     /// Applies a note written by the relay `from`. Returns `None` if its attachment is invalid.
     fn apply_note(&mut self, from: u64, note: ClusterNote, attachment: &[u8], arrival: u64) -> Option<()> {
         let (view, local) = (&mut self.view, self.context.instance);
+        view.issuers.on_note(from, &note, (view.sequence, view.time_ms));
         match note {
             ClusterNote::Join { id, tag, lost_until_ms } => {
                 if let Some(until_ms) = lost_until_ms {
-                    view.issuers.revoke(until_ms);
+                    self.context.catalog().revoke_tags(until_ms);
                     self.lost_until_ms.take_if(|_| from == local && tag == Some(self.tag));
                 }
-                view.issuers.on_join(from, view.sequence);
-                view.issuers.on_tag(from, tag, view.time_ms);
                 view.members.on_beat(from, &id, 0);
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms, tag } => {
-                view.issuers.on_tag(from, tag, view.time_ms);
+            ClusterNote::Beat { id, lag_ms, .. } => {
                 view.members.on_beat(from, &id, lag_ms);
             }
             ClusterNote::Announced { after } if after >= view.first => view.members.on_announced(from),

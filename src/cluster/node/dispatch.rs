@@ -1,5 +1,6 @@
 //! Sends the stream's events to the cores that own their sessions, in batches and within a memory limit.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ impl CoreDispatch {
 
     /// Queues an event. `target` is the local connection that has already received it as a command.
     pub(super) fn event(&mut self, event: Event<'_>, arrival: u64, target: Option<(CoreId, ConnId)>) {
+        self.index([event], arrival);
         let shared = &self.context.shared;
         let owner = shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()));
         let (items, tick) = (&mut self.items[usize::from(owner.0)], shared.take_ticks(1));
@@ -59,6 +61,7 @@ impl CoreDispatch {
         if run.range.len() < run.batch.len().max(WHOLE_BATCH_EVENTS_MIN) {
             return run.events().zip(arrival..).for_each(|(event, arrival)| self.event(event, arrival, None));
         }
+        self.index(run.events(), arrival);
         let (shared, batch) = (&self.context.shared, Arc::unwrap_or_clone(run.batch));
         // All events of a published batch have the same owner.
         let first = batch.event(0);
@@ -66,6 +69,16 @@ impl CoreDispatch {
         let (first_tick, acknowledge) = (shared.take_ticks(batch.len()), Some(Receipt::Live));
         let owned = OwnedBatch { batch, first_tick, arrival: arrival - 1, acknowledge, ..OwnedBatch::default() };
         self.push(owner, FeedItem::Events(Box::new(owned)));
+    }
+
+    /// Adds events to the catalog, before any core can know of them. `arrival` is the first event's number.
+    fn index<'a>(&self, events: impl IntoIterator<Item = Event<'a>>, arrival: u64) {
+        let mut catalog = self.context.catalog();
+        for (event, arrival) in events.into_iter().zip(arrival..) {
+            if !catalog.add(&event, arrival) {
+                self.context.link.disordered.store(arrival, Ordering::Release);
+            }
+        }
     }
 
     /// Sends every owner the arrival number at which reading begins. A replay includes only events up to its owner's

@@ -14,14 +14,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::ClusterContext;
+use super::archive::{self, PageJob};
 use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::continuity::ContinuityCheck;
 use super::feed::{self, FeedEvent};
-use super::history::{self, HistoryJob};
 use super::issuers::{self, IssuerTable};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
@@ -84,6 +85,10 @@ struct StreamView {
     members: MemberTable,
     issuers: IssuerTable,
     continuity: ContinuityCheck,
+    /// Dropping this cancels the backfill of the catalog.
+    backfill: JoinSet<()>,
+    /// The arrival number up to which the cores have been told to drop events.
+    expired: u64,
     claims: ClaimTable,
     /// Whether this relay's `Join` has come back, and whether the cores have also applied everything before it.
     has_read_join: bool,
@@ -109,7 +114,7 @@ pub(super) struct ClusterNode {
     cores: CoreDispatch,
     commands: CommandRouter,
     health: HealthMonitor,
-    history: UnboundedSender<HistoryJob>,
+    archive: UnboundedSender<PageJob>,
     view: StreamView,
     /// The claims of this relay's connections, including those that are not in the stream yet.
     own_claims: ClaimTable,
@@ -130,10 +135,11 @@ impl ClusterNode {
         mut requests: UnboundedReceiver<(CoreId, ClusterRequest)>,
         refilling: std::sync::mpsc::Sender<()>,
     ) {
-        let ((records, mut feed), (history, jobs)) = (mpsc::channel(READ_AHEAD), mpsc::unbounded_channel());
+        let ((records, mut feed), (pages, jobs)) = (mpsc::channel(READ_AHEAD), mpsc::unbounded_channel());
         tokio::spawn(feed::follow(Arc::clone(&context), records));
-        tokio::spawn(history::serve(Arc::clone(&context), jobs));
-        let mut node = Self::new(context, history, refilling);
+        tokio::spawn(archive::follow_expiry(Arc::clone(&context)));
+        tokio::spawn(archive::serve(Arc::clone(&context), jobs));
+        let mut node = Self::new(context, pages, refilling);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut asked, mut read) = (Vec::new(), Vec::new());
@@ -173,7 +179,7 @@ impl ClusterNode {
 
     fn new(
         context: Arc<ClusterContext>,
-        history: UnboundedSender<HistoryJob>,
+        archive: UnboundedSender<PageJob>,
         refilling: std::sync::mpsc::Sender<()>,
     ) -> Self {
         Self {
@@ -185,7 +191,7 @@ impl ClusterNode {
             cores: CoreDispatch::new(Arc::clone(&context)),
             commands: CommandRouter::new(Arc::clone(&context)),
             health: HealthMonitor::new(Arc::clone(&context), refilling),
-            history,
+            archive,
             view: StreamView::default(),
             own_claims: ClaimTable::default(),
             queries: VecDeque::new(),
@@ -247,12 +253,7 @@ impl ClusterNode {
             ClusterRequest::HandedOver(command, result) => self.commands.settle(command, result, &mut self.writer),
             ClusterRequest::Roster(query) => self.after_sync(AfterWrite::Query(ClaimQuery::Roster(core, query))),
             ClusterRequest::Sync(fence) => self.after_sync(AfterWrite::Fence(fence)),
-            ClusterRequest::ReadCold(request) => {
-                let StreamView { first, sequence, base, .. } = self.view;
-                let newest = self.view.continuity.newest(RecordTopic::session(&request.session)).to_vec();
-                let _never_closed =
-                    self.history.send(HistoryJob { owner: core, request, first, sequence, base, newest });
-            }
+            ClusterRequest::Read(read) => drop(self.archive.send((core, *read))),
             ClusterRequest::Leave => {
                 self.is_leaving = true;
                 self.writer.then(AfterWrite::Leave);
@@ -364,6 +365,10 @@ impl ClusterNode {
                 "NATS acknowledged records that are not in the stream, so this relay is sending those records again; \
                  check the NATS servers' logs for storage or replication errors"
             );
+        }
+        let floor = self.context.catalog().floor();
+        if std::mem::replace(&mut self.view.expired, floor) < floor {
+            self.cores.broadcast(|| FeedItem::Expire(floor));
         }
         self.commands.expire();
         self.health.check(&self.writer, &self.view, &self.cores);

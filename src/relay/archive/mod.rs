@@ -1,14 +1,12 @@
 //! The history thread, which keeps the activity relay's events in `history.db` (`docs/history.md`).
 //!
-//! The owners send it batches to store and pages to read (`owner/stored.rs`). It commits all waiting batches together
+//! The owners send it batches to store and pages to read (`owner/archiving.rs`). It commits all waiting batches together
 //! and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies the
 //! thread and the time, so that the simulation can run the same code step by step.
 
 mod convert;
 mod disk;
 pub(crate) mod import;
-mod pages;
-mod sessions;
 mod timeline;
 
 use std::collections::VecDeque;
@@ -29,9 +27,10 @@ use crate::relay::mail::erase::Erasure;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::PageRequest;
 use crate::relay::mail::{OwnedBatch, RelayMail};
+use crate::relay::replay::{ReadOutcome, read_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
-use pages::StoredPages;
+use disk::DiskStore;
 
 /// How often commits are written through to the disk, and the age limit is checked.
 const TICK_MS: u64 = 1000;
@@ -58,6 +57,8 @@ pub(crate) struct ArchiveWorker {
     first: Option<(CoreId, ArchiveRequest)>,
     /// The pages to read, each with its owner and its client's core.
     reads: VecDeque<(CoreId, CoreId, Box<PageRequest>)>,
+    /// The arrival number up to which the owners have been told to drop events.
+    expired: u64,
     ticked_ms: u64,
     /// When the thread started or last got a request.
     busy_ms: Option<u64>,
@@ -82,9 +83,8 @@ impl ArchiveWorker {
         metrics: Arc<FeatureMetrics>,
     ) -> HistoryResult<Self> {
         let (sender, requests) = unbounded();
-        let (status, bounds) = (Arc::new(ArchiveStatus::new(shared.owners.cores())), database.bounds());
+        let (status, bounds) = (Arc::new(ArchiveStatus::default()), database.bounds());
         status.set_committed(bounds.last, bounds.disordered);
-        shared.owners.every_core().for_each(|owner| status.raise_lost(owner, bounds.removed.max(bounds.erased)));
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
         let mut relays = relays.into_iter().peekable();
         if let Some(first) = relays.peek() {
@@ -100,6 +100,7 @@ impl ArchiveWorker {
             requests,
             first: None,
             reads: VecDeque::new(),
+            expired: bounds.removed,
             ticked_ms: 0,
             busy_ms: None,
             is_untidy: true,
@@ -149,6 +150,7 @@ impl ArchiveWorker {
             }
         }
         self.write(batches, now_ms, post);
+        self.publish_removed(post);
         for _ in 0..PAGES_PER_STEP {
             let Some((owner, reader, request)) = self.reads.pop_front() else { break };
             self.read(owner, reader, *request, now_ms, post);
@@ -168,7 +170,6 @@ impl ArchiveWorker {
         let result = self.database.enforce_limits(now_ms);
         let synced = self.database.sync();
         self.is_untidy |= self.database.bounds().removed > removed;
-        self.publish_removed();
         if let Err(error) = result.and(synced) {
             self.note_outcome(Err(error), now_ms);
         }
@@ -197,7 +198,6 @@ impl ArchiveWorker {
                 self.metrics.history_events.add(stored);
                 (is_written, self.is_untidy) = (true, true);
             }
-            self.publish_removed();
             self.note_outcome(result.map(drop), now_ms);
         }
         if !is_written {
@@ -210,9 +210,11 @@ impl ArchiveWorker {
         }
     }
 
-    fn publish_removed(&self) {
-        if let Some(bounds) = self.database.committed_bounds() {
-            self.shared.owners.every_core().for_each(|owner| self.status.raise_lost(owner, bounds.removed));
+    /// Makes the owners drop from memory what retention has removed.
+    fn publish_removed(&mut self, post: &mut ArchivePost<'_>) {
+        if let Some(bounds) = self.database.committed_bounds().filter(|bounds| bounds.removed > self.expired) {
+            self.expired = bounds.removed;
+            self.shared.owners.every_core().for_each(|owner| post(owner, RelayNotice::Expired(bounds.removed).into()));
         }
     }
 
@@ -234,11 +236,7 @@ impl ArchiveWorker {
     }
 
     fn erase(&mut self, owner: CoreId, mut erasure: Box<Erasure>, post: &mut ArchivePost<'_>) {
-        let result = self.database.read(|database| database.session(&erasure.session)).and_then(|session| {
-            self.status.raise_lost(owner, session.map_or(0, |session| session.last_arrival));
-            self.database.erase(&erasure.session)
-        });
-        match result {
+        match self.database.erase(&erasure.session) {
             Ok(was_found) => erasure.was_found = was_found,
             Err(error) => {
                 erasure.has_failed = true;
@@ -251,9 +249,10 @@ impl ArchiveWorker {
 
     fn read(&mut self, owner: CoreId, reader: CoreId, request: PageRequest, now_ms: u64, post: &mut ArchivePost<'_>) {
         let requester = request.requester;
-        let (parser, shared, lost) = (&mut self.parser, &*self.shared, self.status.lost(owner));
         let page = self.database.read(|database| {
-            StoredPages { database, shared, owner, lost: lost.max(database.bounds().removed) }.read(parser, request)
+            let store = DiskStore::new(database);
+            let outcome = read_archive(&store, &self.shared, owner, &mut self.parser, request);
+            store.finish().map(|()| outcome)
         });
         self.metrics.history_pages.increment();
         if self.database.take_damage() {
@@ -263,8 +262,8 @@ impl ArchiveWorker {
             }
         }
         match page {
-            Ok(Some(page)) => return post(owner, RelayNotice::ColdPage(reader, page).into()),
-            Ok(None) => {}
+            Ok(ReadOutcome::Page(page)) => return post(owner, RelayNotice::ArchivePage(reader, page).into()),
+            Ok(ReadOutcome::Missed(_) | ReadOutcome::Reconnect(_)) => {}
             Err(error) => {
                 self.metrics.history_read_errors.increment();
                 if is_due(&mut self.read_logged_ms, now_ms) {
@@ -272,7 +271,7 @@ impl ArchiveWorker {
                 }
             }
         }
-        post(reader, RelayNotice::ColdFailed(requester).into());
+        post(reader, RelayNotice::PageFailed(requester).into());
     }
 
     #[cfg(test)]

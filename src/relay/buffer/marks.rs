@@ -79,7 +79,7 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// Returns the marks of a session on disk. `removed` is the highest placement that it has lost, and whether that
+    /// Returns the marks of a session in an archive. `removed` is the highest placement that it has lost, and whether that
     /// was the event's own position.
     pub(crate) fn of_stored(
         lowest_admitted: Option<Position>,
@@ -116,13 +116,21 @@ impl Marks {
     /// position ever admitted and not adjacent to it.
     #[must_use]
     pub fn is_exhausted(&self, from: Position) -> bool {
-        let below_all = self.lowest_admitted.is_some_and(|lowest| from < lowest && !lowest.follows(from));
-        below_all || self.evicted_after(from, None)
+        self.begins_after(from) || self.evicted_after(from, None)
+    }
+
+    /// Returns whether `from` is below the lowest position ever admitted, and not adjacent to it.
+    pub(crate) fn begins_after(&self, from: Position) -> bool {
+        self.lowest_admitted.is_some_and(|lowest| from < lowest && !lowest.follows(from))
+    }
+
+    pub(super) fn highest_evicted(&self) -> Option<Position> {
+        self.evicted?.placement
     }
 
     /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `last_served`, the
     /// last key served.
-    pub(super) fn evicted_after(&self, from: Position, last_served: Option<Key>) -> bool {
+    pub(crate) fn evicted_after(&self, from: Position, last_served: Option<Key>) -> bool {
         let ahead = |key: Key| last_served.is_none_or(|last_served| key > last_served);
         let sequenced = |key: Key| key.placement > Some(from) && ahead(key);
         let unsequenced = |key: Key| key.placement >= Some(from) && ahead(key);

@@ -118,9 +118,21 @@ impl SessionBuffer {
         self.table.arrived(0).next().map(|(number, _)| number)
     }
 
-    /// Returns the lowest arrival number above `after` among the events held. Duplicates do not count.
-    pub(crate) fn next_arrival(&self, after: u64) -> Option<u64> {
-        self.table.first_arrived(after, u64::MAX).next().map(|entry| entry.arrival)
+    /// Returns the lowest arrival number above `after` among the events held.
+    pub(crate) fn next_arrival(&self, after: u64, with_duplicates: bool) -> Option<u64> {
+        let next = self.table.arrived(after).find(|(number, entry)| with_duplicates || *number == entry.arrival);
+        next.map(|(number, _)| number)
+    }
+
+    /// Evicts the lowest events until none is left that arrived up to `arrival`.
+    pub(crate) fn expire(&mut self, pool: &mut SegmentPool, arrival: u64) {
+        let mut left = self.table.first_arrived(0, arrival).count();
+        while left > 0
+            && let Some(lowest) = self.table.lowest()
+        {
+            left -= usize::from(lowest.arrival <= arrival);
+            self.evict_lowest(pool);
+        }
     }
 
     /// Returns true only if the events arrived in the order of their positions.
@@ -224,9 +236,10 @@ impl SessionBuffer {
         self.table.ascending(|_| false).find_map(Entry::position).or_else(|| self.marks.earliest_to_come())
     }
 
-    /// Returns the event's sort position. An event without `seq` follows the highest buffered position.
+    /// Returns the event's sort position. An event without `seq` follows the highest buffered position or, in an
+    /// empty buffer, the highest evicted one.
     fn placement(&self, event: &NewEvent<'_>) -> Option<Position> {
-        event.position.or_else(|| self.table.highest()?.placement)
+        event.position.or_else(|| self.table.highest().map_or(self.marks.highest_evicted(), |entry| entry.placement))
     }
 
     /// Records an event as admitted and evicted, without storing it.

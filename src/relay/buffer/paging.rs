@@ -70,13 +70,13 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// Which events of a session a scan visits, and in what order. Each event is visited at most once.
+/// Which events of a session a scan visits, and in what order.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ScanOrder {
     /// Those that first arrived after this arrival number, in order of arrival.
     ArrivedAfter(u64),
-    /// Those that first arrived after the first arrival number and no later than the second, in order of arrival.
-    ArrivedBetween(u64, u64),
+    /// Those that arrived in `(after, until]`, in order of arrival. An event can count again for its latest duplicate.
+    ArrivedBetween { after: u64, until: u64, with_duplicates: bool },
     /// Those above this key, or all, in ascending order.
     After(Option<Key>),
     /// Those below this key, or all, in descending order.
@@ -101,20 +101,6 @@ impl ReplayCursor {
     #[must_use]
     pub fn after(marks: &Marks, from: Position) -> Self {
         Self { from: Some(from), ..Self::everything(marks) }
-    }
-
-    /// Creates a cursor that continues a replay from `from` after the event with the key `last_served`.
-    pub(crate) fn at(from: Option<Position>, last_served: Key) -> Self {
-        Self { from, last_served: Some(last_served), evictions: 0 }
-    }
-
-    pub(crate) fn last_served(&self) -> Option<Key> {
-        self.last_served
-    }
-
-    /// Returns a copy for which [`ReplayCursor::is_overtaken`] works even if the replay began without a position.
-    pub(crate) fn with_gap_detection(self) -> Self {
-        Self { from: self.from.or(Some(LOWEST)), ..self }
     }
 
     /// Returns whether an event ahead of the cursor was evicted since the last page. Always false for
@@ -167,12 +153,17 @@ impl SessionBuffer {
     /// Visits events in `order` until `visit` returns false. Returns true if the scan reached the end.
     pub(crate) fn scan(&self, pool: &SegmentPool, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
         let mut scratch = Vec::new();
-        let visit = |entry: &Entry| {
-            visit(Stored::new(entry, entry.arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
+        let mut visit_as = |arrival, entry: &Entry| {
+            visit(Stored::new(entry, arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
         };
+        let visit = |entry: &Entry| visit_as(entry.arrival, entry);
         match order {
             ScanOrder::ArrivedAfter(after) => self.table.first_arrived(after, u64::MAX).all(visit),
-            ScanOrder::ArrivedBetween(after, until) => self.table.first_arrived(after, until).all(visit),
+            ScanOrder::ArrivedBetween { after, until, with_duplicates } => {
+                let arrivals = self.table.arrived(after).take_while(|(number, _)| *number <= until);
+                let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival);
+                wanted.all(|(number, entry)| visit_as(number, entry))
+            }
             ScanOrder::After(after) => self.table.ascending(|key| Some(key) <= after).all(visit),
             ScanOrder::Before(before) => self.table.descending(before).all(visit),
         }

@@ -262,7 +262,7 @@ impl Relay {
                 }
                 self.resume_after_reply(out, conn);
             }
-            ClusterMail::ColdMiss(request) => self.owner.push(request.reader, OwnerInput::ReadPage(request.page)),
+            ClusterMail::Returned(reader, request) => self.owner.push(reader, OwnerInput::ReadPage(request)),
             // This message also wakes the core, whose next iteration refuses all waiting requests during an outage.
             ClusterMail::Unavailable => {
                 let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -358,8 +358,9 @@ impl Relay {
             let Some((item, _charge)) = cluster.feed.pop_front() else { break };
             match item {
                 // Cursors must not move past the events that a draining relay skips.
-                FeedItem::Events(_) | FeedItem::Progress(_) if cluster.is_draining => {}
+                FeedItem::Events(_) | FeedItem::Progress(_) | FeedItem::Expire(_) if cluster.is_draining => {}
                 FeedItem::Progress(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
+                FeedItem::Expire(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Expire(arrival)),
                 FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
                 FeedItem::Events(batch) => {
                     out.outbox().admitted(ACTIVITY.group, batch.batch.weight());

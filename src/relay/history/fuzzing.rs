@@ -9,7 +9,7 @@ use crate::protocol::owners::Owners;
 use crate::relay::buffer::Key;
 use crate::relay::event::{Fingerprinter, Parser};
 use crate::relay::mail::history::HistoryQuery;
-use crate::relay::mail::page::{Cursor, HistorySource, ReplayPhase};
+use crate::relay::mail::progress::ReplayPhase;
 use crate::relay::mail::{RelayMail, RelayMailQueue};
 use crate::relay::owner::{Owner, snapshot};
 use crate::relay::shared::Shared;
@@ -96,12 +96,11 @@ fn read_page(cores: &mut [Owner], query: &str) -> (Vec<String>, Option<String>) 
 
 fn run_query(owner: &mut Owner, core: CoreId, request: &HistoryRequest) -> Box<HistoryQuery> {
     let (mut parser, mut mail) = (Parser::lenient(Fingerprinter::new()), RelayMailQueue::new());
-    let phase = ReplayPhase::History(Box::new(request.query(core, &owners(), 0)));
-    let mut cursor = Cursor { snapshot: 0, announce: false, live: false, phase, source: HistorySource::Undecided };
+    let mut progress = request.owner_query(core, &owners(), owner.timeline());
     loop {
-        match cursor.phase {
+        match progress.phase {
             ReplayPhase::History(query) if query.found.is_finished => return query,
-            _ => send(&mut mail, core, 0, request, cursor),
+            _ => send(&mut mail, core, 0, request, progress),
         }
         let Some((_, RelayMail::Owner(input))) = mail.pop_front() else { panic!("no query was sent") };
         owner.push(core, input);
@@ -109,6 +108,6 @@ fn run_query(owner: &mut Owner, core: CoreId, request: &HistoryRequest) -> Box<H
             owner.run(&mut parser, &mut mail);
         }
         let Some((_, RelayMail::Page(page))) = mail.pop_front() else { panic!("the owner sent no page") };
-        cursor = page.next.expect("the page carries the query");
+        progress = page.next.expect("the page carries the query");
     }
 }

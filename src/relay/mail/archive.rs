@@ -19,19 +19,13 @@ pub(crate) struct ArchiveLink {
 }
 
 /// The arrival numbers that the history thread publishes. It does so before it sends the answers that they affect.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ArchiveStatus {
     committed: AtomicU64,
     disordered: AtomicU64,
-    lost: Box<[AtomicU64]>,
 }
 
 impl ArchiveStatus {
-    pub(crate) fn new(cores: usize) -> Self {
-        let zero = || AtomicU64::new(0);
-        Self { committed: zero(), disordered: zero(), lost: (0..cores).map(|_| zero()).collect() }
-    }
-
     /// Returns the highest number that has been committed. Events that are sent to the thread later get higher ones.
     pub(crate) fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
@@ -42,18 +36,9 @@ impl ArchiveStatus {
         self.disordered.load(Ordering::Acquire)
     }
 
-    /// Returns the highest number that may belong to a removed or erased event of this owner.
-    pub(crate) fn lost(&self, owner: CoreId) -> u64 {
-        self.lost[usize::from(owner.0)].load(Ordering::Acquire)
-    }
-
     pub(crate) fn set_committed(&self, committed: u64, disordered: u64) {
         self.disordered.store(disordered, Ordering::Release);
         self.committed.store(committed, Ordering::Release);
-    }
-
-    pub(crate) fn raise_lost(&self, owner: CoreId, arrival: u64) {
-        self.lost[usize::from(owner.0)].fetch_max(arrival, Ordering::AcqRel);
     }
 }
 

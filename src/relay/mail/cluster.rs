@@ -4,15 +4,14 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::engine::service::{ConnId, CoreId};
-use crate::relay::buffer::Marks;
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::event::{Batch, Position};
+use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::page::PageRequest;
+use crate::relay::mail::page::{CachedSession, PageRequest};
 use crate::relay::mail::{Command, OwnedBatch, Receipt};
 
 /// State that the cores share with the cluster thread.
@@ -31,6 +30,8 @@ pub(crate) struct ClusterLink {
     pub is_available: AtomicBool,
     /// Whether the relay is connected and up to date.
     pub is_ready: AtomicBool,
+    /// The arrival number of the last event that was a duplicate or came out of order.
+    pub disordered: AtomicU64,
 }
 
 impl fmt::Debug for ClusterLink {
@@ -92,15 +93,11 @@ pub(crate) enum HandoverResult {
 
 /// A request for a page of history that the owner's memory lacks.
 #[derive(Debug)]
-pub struct ColdRequest {
+pub(crate) struct StreamRead {
     /// The consumer's core.
     pub reader: CoreId,
-    /// The session to load.
-    pub session: Arc<str>,
-    /// The page, which begins with the missing session.
-    pub page: Box<PageRequest>,
-    /// The session's earliest position in memory, and its eviction marks.
-    pub held: Option<(Position, Marks)>,
+    pub request: PageRequest,
+    pub cached: Option<CachedSession>,
 }
 
 /// The data that other relays need about a connection that claims a session.
@@ -136,7 +133,7 @@ pub(crate) enum ClusterRequest {
     Roster(RosterQuery),
     /// Send this fence to every core, after all records that the stream holds now.
     Sync(ReadFence),
-    ReadCold(ColdRequest),
+    Read(Box<StreamRead>),
     /// The cores have ended.
     Leave,
 }
@@ -168,6 +165,8 @@ pub enum FeedItem {
     Timeline(Arc<CursorTimeline>),
     /// The stream has no further event for this core up to this arrival number.
     Progress(u64),
+    /// The stream has discarded the events up to this arrival number.
+    Expire(u64),
     /// The stream has a gap: forget all buffered history.
     Clear,
 }
@@ -183,8 +182,8 @@ pub enum ClusterMail {
     Handover(CommandId, ConnId, Batch),
     /// A command or roster request is finished. Send the client this frame, if any.
     Answer(ConnId, Option<Vec<u8>>),
-    /// To the owner: the stream has nothing older, so serve this request from memory.
-    ColdMiss(ColdRequest),
+    /// To the owner: continue this request from memory, for a client on the given core.
+    Returned(CoreId, Box<PageRequest>),
     /// The cluster has become unavailable, or cannot store one of this core's POSTs.
     Unavailable,
     /// End every stream and WebSocket, then drop the charge.

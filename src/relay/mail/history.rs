@@ -1,8 +1,9 @@
 //! A `GET /history` query as it travels between the client's core and an owner.
 //!
-//! The query is a phase of a page request, so it shares the work limits of replays and their path to NATS. An owner
+//! The query is a phase of a page request, so it shares the work limits of replays and their path to the archive. An owner
 //! works on it for one page's worth of time and sends it back. The client's core sends it again until it is finished.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::relay::buffer::Key;
@@ -22,8 +23,10 @@ pub struct HistoryQuery {
     pub target: HistoryTarget,
     /// The owner's newest arrival number when it first saw the query. Later events are left to the stream.
     pub until: Option<u64>,
-    /// Events with a later `time`, in milliseconds since 1970, are left out.
-    pub until_ms: Option<i64>,
+    /// If set, the owner replaces it with the arrival number after which its memory has every event.
+    pub cached_after: Option<u64>,
+    /// Events with another `time`, in milliseconds since 1970, are left out.
+    pub times: RangeInclusive<i64>,
     /// The results.
     pub found: HistoryItems,
 }
@@ -57,8 +60,8 @@ pub enum HistoryTarget {
 /// The progress of a list of sessions. A session's *rank* orders it by its latest activity.
 #[derive(Debug, Default)]
 pub struct SessionListing {
-    /// Sessions with this rank or a higher one have already been examined.
-    pub before: u64,
+    /// The rank below which sessions have not been queued yet, or `None` if no session is left.
+    pub before: Option<u64>,
     /// The next sessions to read and their ranks, the next one last.
     pub queue: Vec<(u64, Arc<str>)>,
     /// The progress within the next session.
@@ -85,16 +88,12 @@ pub struct EventListing {
     pub session: Arc<str>,
     /// The publish grants of a scoped token, which also permit reading `last`.
     pub publish: Option<GrantList>,
-    /// The client's `before` token.
-    pub asked_before: Option<Key>,
     /// Events from this one on have been examined.
     pub before: Option<Key>,
     /// The oldest event among the items.
     pub oldest_item: Option<Key>,
     /// The session's highest position, if the client may know it.
     pub last: Option<Position>,
-    /// The lowest position that the owner has ever seen of the session.
-    pub lowest: Option<Position>,
     /// Whether events older than all items are known to be gone.
     pub evicted: bool,
 }

@@ -18,7 +18,7 @@ pub mod history;
 pub mod list;
 pub(crate) mod notice;
 pub mod page;
-pub(crate) mod resume;
+pub(crate) mod progress;
 pub mod share;
 pub(crate) mod walk;
 
@@ -152,6 +152,8 @@ pub enum OwnerInput {
     ReportArrival,
     /// In a cluster, the stream has no further event for this owner up to this arrival number.
     Progress(u64),
+    /// The archive has removed the events up to this arrival number.
+    Expire(u64),
     /// The sender's last subscription with this filter has ended.
     Withdraw {
         /// The filter.

@@ -20,9 +20,11 @@ pub enum RelayNotice {
     /// A message from the history thread.
     Archive(ArchiveMail),
     /// To the owner: a page from NATS or from the disk, for a client on the given core.
-    ColdPage(CoreId, Page),
-    /// To the client's core: NATS or the disk could not be read, so the client must retry.
-    ColdFailed(PageRequester),
+    ArchivePage(CoreId, Page),
+    /// To the client's core: a page could not be read, so the client must retry.
+    PageFailed(PageRequester),
+    /// To every owner: the archive has removed the events up to this arrival number.
+    Expired(u64),
     /// Owner → core: the next acknowledgement is for a batch whose events could not be stored, and were dropped.
     Unstored(Receipt),
     /// Owner → core: the result of `OwnerInput::Erase`.
@@ -37,8 +39,9 @@ impl RelayNotice {
             Self::Cluster(_)
             | Self::ClaimsLapsed(_)
             | Self::Archive(_)
-            | Self::ColdPage(..)
-            | Self::ColdFailed(_)
+            | Self::ArchivePage(..)
+            | Self::PageFailed(_)
+            | Self::Expired(_)
             | Self::Erased(_) => false,
         }
     }

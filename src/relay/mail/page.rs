@@ -1,130 +1,13 @@
-//! The inter-core messages of a replay: cursors, page requests and pages. `owner/replay.rs` describes the phases.
+//! The inter-core messages of a replay: page requests and pages.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::relay::buffer::{CatchUpCursor, PageEnd, ReplayCursor, SessionBuffer};
+use crate::relay::buffer::{Marks, SessionBuffer};
 use crate::relay::cursor::GapReason;
 use crate::relay::event::{Outline, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::history::HistoryQuery;
-use crate::relay::mail::resume::ResumeWalk;
-
-/// A requested resume position in one session.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
-    /// The session's name.
-    pub session: Arc<str>,
-    /// The replay begins after this position, or at the session's first event if it is `None`.
-    pub position: Option<Position>,
-}
-
-impl Asked {
-    /// Returns the position just before an epoch's first event. No event has it, since `seq` is at most 2^63-1.
-    #[must_use]
-    pub fn before_epoch(epoch: u64) -> Option<Position> {
-        epoch.checked_sub(1).map(|epoch| Position { epoch, seq: u64::MAX })
-    }
-
-    /// Returns the position of the last event that the client saw. A client that starts at the beginning of a session
-    /// or an epoch has none, and gets no gap notice for events that were evicted before it subscribed.
-    #[must_use]
-    pub fn last_seen(&self) -> Option<Position> {
-        self.position.filter(|position| position.seq != u64::MAX)
-    }
-}
-
-/// A replay's progress on one owner. Unrelated to the cursors that clients see.
-#[derive(Debug)]
-pub struct Cursor {
-    /// The owner's arrival number at registration, up to which the first phase reads.
-    pub snapshot: u64,
-    /// Whether gaps are reported. They are not for `from=all`, nor for `live=0` without positions (§3).
-    pub announce: bool,
-    /// Whether live delivery follows the replay.
-    pub live: bool,
-    /// The current phase.
-    pub phase: ReplayPhase,
-    /// In a cluster or with a stored history, the source of the current session's events.
-    pub source: HistorySource,
-}
-
-/// Where a resume reads a session's history. With `AEP_HISTORY`, the disk takes the place of the stream.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum HistorySource {
-    /// The owner has not checked yet.
-    #[default]
-    Undecided,
-    /// The owner's buffer, because the stream has nothing older.
-    Memory,
-    /// The owner's buffer, because the stream has nothing of the session but may have discarded its events.
-    Discarded,
-    /// A copy from the stream that begins at this position.
-    Stream(Option<Position>),
-}
-
-/// A phase of a replay, with its progress.
-#[derive(Debug)]
-pub enum ReplayPhase {
-    /// Reading the sessions for which positions were requested.
-    Positions {
-        /// The unfinished sessions, the current one first.
-        asked: VecDeque<Asked>,
-        /// The progress in the current session, or `None` if it has not begun.
-        at: Option<ReplayCursor>,
-    },
-    /// Reading all buffered sessions.
-    Everything(SessionWalk<ReplayCursor>),
-    /// Reading one round of the events that arrived during the replay: those in `(after, until]`.
-    CatchingUp {
-        /// The arrival number at which the previous round ended.
-        after: u64,
-        /// The arrival number at which this round ends.
-        until: u64,
-        /// The progress in this round.
-        walk: SessionWalk<CatchUpCursor>,
-    },
-    /// The replay of a cursor subscription.
-    Resume(Box<ResumeWalk>),
-    /// Not a replay, but a `/history` query.
-    History(Box<HistoryQuery>),
-}
-
-/// The progress of a walk over an owner's sessions in name order. It stays valid when sessions are evicted or
-/// recreated.
-#[derive(Debug)]
-pub struct SessionWalk<C> {
-    /// The last session visited.
-    pub name: Option<Arc<str>>,
-    /// The progress in that session, or `None` if it is finished.
-    pub at: Option<C>,
-}
-
-impl<C: Copy> SessionWalk<C> {
-    /// Before the first session.
-    pub const BEGINNING: Self = Self { name: None, at: None };
-
-    /// Returns the state after finishing a session.
-    #[must_use]
-    pub fn behind(name: Arc<str>) -> Self {
-        Self { name: Some(name), at: None }
-    }
-
-    /// Returns the state after reading a page of a session.
-    #[must_use]
-    pub fn behind_page(name: Arc<str>, end: &PageEnd<C>) -> Self {
-        Self { name: Some(name), at: (!end.finished).then_some(end.next) }
-    }
-}
-
-impl ReplayPhase {
-    /// Returns the phase that reads all sessions from the beginning.
-    #[must_use]
-    pub fn everything() -> Self {
-        Self::Everything(SessionWalk::BEGINNING)
-    }
-}
+use crate::relay::mail::progress::ReadProgress;
 
 /// The recipient of a page, on the core that asked for it.
 #[derive(Debug, Clone, Copy)]
@@ -143,9 +26,21 @@ pub struct PageRequest {
     /// The subscription's filter.
     pub filter: Arc<Filter>,
     /// The point to continue from.
-    pub cursor: Cursor,
-    /// The buffers to fill.
+    pub progress: ReadProgress,
+    /// The buffers to fill. Another store or owner may have begun to.
     pub memory: PageMemory,
+}
+
+/// What an owner's memory has of a session that it could not serve.
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread compares it"))]
+pub(crate) struct CachedSession {
+    pub(crate) marks: Marks,
+    pub(crate) earliest: Option<Position>,
+    /// The first and the last arrival number that `marks` certainly covers.
+    pub(crate) arrivals: (u64, u64),
+    /// Whether memory can serve the read, unless it needs events from before those.
+    pub(crate) needs_confirmation: bool,
 }
 
 /// A page's buffers. They travel with the request and return with the page, so that a replay allocates only once.
@@ -168,7 +63,7 @@ pub enum PageItem {
         /// The session's state, for gap checks.
         note: SessionNote,
     },
-    /// Events between the cursor and the next item were evicted.
+    /// Events before the next item were evicted.
     Exhausted {
         /// The position at which the session continues.
         earliest: Position,
@@ -180,6 +75,8 @@ pub enum PageItem {
     },
     /// A cursor subscription may have missed events.
     Gap(GapReason),
+    /// A new cursor subscription has missed events that only the archive can have.
+    Uncached,
     /// The items so far are exactly those of a cursor subscription's events up to this arrival number.
     Covered(u64),
     /// An event.
@@ -202,9 +99,9 @@ pub enum PageItem {
 pub struct Page {
     /// The recipient of the page.
     pub requester: PageRequester,
-    /// The cursor for the next page. `None` if this owner is finished, in which case any live delivery from it starts
+    /// Where the next page begins. `None` if this owner is finished, in which case any live delivery from it starts
     /// now.
-    pub next: Option<Cursor>,
+    pub next: Option<ReadProgress>,
     /// The owner's newest arrival number when the page was read.
     pub arrival: u64,
     /// Bytes examined for this page.
@@ -216,6 +113,10 @@ pub struct Page {
 }
 
 impl Page {
+    pub(crate) fn new(requester: PageRequester, next: Option<ReadProgress>, memory: PageMemory) -> Self {
+        Self { requester, next, arrival: 0, scanned: 0, items: memory.items, bytes: memory.bytes }
+    }
+
     /// Returns the bytes at an item's offset and length.
     #[must_use]
     pub fn slice(&self, (start, len): (u32, u32)) -> &[u8] {

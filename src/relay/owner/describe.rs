@@ -4,8 +4,8 @@ use crate::engine::service::{ConnName, CoreId};
 use crate::wire::json::{ObjectWriter, array};
 
 use crate::relay::buffer::{Marks, SessionBuffer};
+use crate::relay::directory::Directory;
 use crate::relay::mail::claim::Claimant;
-use crate::relay::owner::directory::Directory;
 
 const CLAIMANTS_SHOWN: usize = 64;
 

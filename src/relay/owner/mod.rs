@@ -13,18 +13,16 @@
 //! count changes, so a core that sees the new count also sees the new tick.
 
 mod activity;
+mod archiving;
+mod cache;
 pub mod claims;
-pub(crate) mod cold;
 pub(crate) mod commands;
 mod describe;
-pub mod directory;
-pub(crate) mod history;
 mod prefetch;
-pub(super) mod replay;
-mod resume;
+mod reads;
 pub mod snapshot;
-mod stored;
-pub(crate) mod visibility;
+
+pub(in crate::relay) use reads::send_page;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,23 +38,19 @@ use crate::ops::metrics::{CoreMetrics, EvictionCause};
 use crate::protocol::owners::CoreMask;
 
 use super::buffer::{Admission, NewEvent};
-use super::event::{Attribute, Event, Parser, Scope};
-use crate::relay::cursor::{CursorTimeline, GapReason};
+use super::event::{Event, Parser, Scope};
+use crate::relay::cursor::CursorTimeline;
+use crate::relay::directory::{Directory, SessionId};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
 use crate::relay::mail::cluster::ClusterLink;
 use crate::relay::mail::erase::Erasure;
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::page::{Cursor, Page, PageItem, PageRequest, PageRequester, ReplayPhase, SessionNote};
-use crate::relay::mail::{
-    CursorRegistration, Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQueue, Routed, SubRef,
-};
+use crate::relay::mail::page::SessionNote;
+use crate::relay::mail::{Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQueue, Routed, SubRef};
 use crate::relay::owner::activity::SessionActivity;
+use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
-use crate::relay::owner::directory::{Directory, SessionId};
-use crate::relay::owner::history::SessionRanking;
-use crate::relay::owner::resume::OwnerView;
-use crate::relay::owner::stored::OwnerArchive;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
@@ -191,10 +185,6 @@ impl Owner {
         self.arrival
     }
 
-    pub(crate) fn set_timeline(&mut self, timeline: Arc<CursorTimeline>) {
-        self.timeline = timeline;
-    }
-
     /// Queues an input for [`Owner::run`].
     pub fn push(&mut self, from: CoreId, input: OwnerInput) {
         if self.archive.is_some() {
@@ -278,16 +268,12 @@ impl Owner {
                 }
                 OwnerInput::Register { sub, interest, cursor } => {
                     if let Some(cursor) = cursor {
-                        if cursor.point.is_some() {
-                            // A token's grants can make the check walk over all sessions.
-                            let listed = listed_sessions(&cursor.filter).filter(|_| cursor.filter.grants().is_none());
-                            spent.count_lookup(listed, 0);
-                        }
-                        self.check_cursor(sent, from, sub, &cursor);
+                        self.check_cursor(sent, (from, sub), &cursor, &mut spent);
                     }
                     self.register(sent, from, sub, interest.as_deref());
                 }
                 OwnerInput::Progress(arrival) => self.progress = arrival,
+                OwnerInput::Expire(arrival) => self.expire(arrival),
                 OwnerInput::ReportArrival => {
                     self.raise_arrival();
                     sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
@@ -345,79 +331,11 @@ impl Owner {
         self.shared.status(self.core).publish_arrival(self.arrival);
     }
 
-    /// Reports whether a new cursor subscription has missed events that cannot be replayed, or has missed nothing.
-    fn check_cursor(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, cursor: &CursorRegistration) {
-        self.raise_arrival();
-        let (view, Some(point)) = (self.view(&cursor.filter), &cursor.point) else { return };
-        let lost = self.archive.as_ref().map(|archive| archive.lost(self.core));
-        let item = match resume::find_gap(view, point) {
-            // What memory has evicted is replayed from the disk, unless that has lost it too.
-            Some(GapReason::Evicted) if lost.is_some_and(|lost| lost <= point.range(self.core).0) => return,
-            Some(reason) => PageItem::Gap(reason),
-            None if resume::is_up_to_date(view, point) => PageItem::Covered(self.arrival),
-            None => return,
-        };
-        let (requester, items) = (PageRequester::Subscription(sub), vec![item]);
-        let page = Page { requester, next: None, arrival: self.arrival, scanned: 0, items, bytes: Vec::new() };
-        send_page(&self.shared, sent, from, page);
-    }
-
-    fn view<'a>(&'a self, filter: &'a Filter) -> OwnerView<'a> {
-        let (core, owners, directory, arrival) = (self.core, &self.shared.owners, &self.directory, self.arrival);
-        OwnerView { core, owners, directory, filter, arrival }
-    }
-
-    /// Reads the next page of a replay or a `/history` query. Returns `None` if another thread answers instead.
-    fn next_page(&mut self, parser: &mut Parser, from: CoreId, mut request: PageRequest) -> Option<Page> {
-        if self.archive.is_some() {
-            return self.read_with_archive(parser, from, request);
-        }
-        match request.cursor.phase {
-            ReplayPhase::Resume(walk) => {
-                let Cursor { snapshot, announce, live, source, .. } = request.cursor;
-                let limits = cold::page_limits(&self.shared);
-                let mut writer = replay::ReplayPageWriter::new(parser, &request.filter, request.memory, limits);
-                let walk = resume::read(self.view(&request.filter), &mut writer, *walk, (!live).then_some(snapshot));
-                let phase = walk.map(|walk| ReplayPhase::Resume(Box::new(walk)));
-                let next = phase.map(|phase| Cursor { snapshot, announce, live, source, phase });
-                Some(writer.into_page(request.requester, next, self.arrival))
-            }
-            ReplayPhase::History(ref mut query) => {
-                if query.until.is_none() {
-                    self.raise_arrival();
-                    query.until = Some(self.arrival);
-                }
-                if self.cluster.is_some() {
-                    return self.read_cluster_history(parser, from, request);
-                }
-                Some(history::read_page(&self.directory, parser, &self.shared, request, SessionRanking::Tick))
-            }
-            _ => self.read_replay_page(parser, from, request),
-        }
-    }
-
     fn change_interest(&mut self, from: CoreId, filter: &Filter, change: Change) {
         let (core, owners) = (self.core, &self.shared.owners);
         if owners.cores() > 1 {
             self.interest.change_owned(filter, |session| owners.owner_of(session) == core, from, change);
         }
-    }
-
-    fn read_page(
-        &mut self,
-        parser: &mut Parser,
-        sent: &mut RelayMailQueue,
-        from: CoreId,
-        request: PageRequest,
-        spent: &mut OwnerWork,
-    ) {
-        let is_history = matches!(request.cursor.phase, ReplayPhase::History(_));
-        let listed = listed_sessions(&request.filter).filter(|_| !is_history);
-        let Some(page) = self.next_page(parser, from, request) else { return };
-        spent.count_lookup(listed, page.scanned);
-        spent.scanned += page.scanned;
-        spent.largest = page.scanned.max(spent.largest);
-        send_page(&self.shared, sent, from, page);
     }
 
     fn begin(&mut self, from: CoreId, batch: Box<OwnedBatch>) {
@@ -641,19 +559,6 @@ impl Owner {
         self.commands.check_empty();
         assert!(self.interest.is_empty(), "interests remain after all clients left");
     }
-}
-
-fn listed_sessions(filter: &Filter) -> Option<usize> {
-    filter.texts(Attribute::Session).map(<[_]>::len)
-}
-
-/// Sends a page to the consumer's core, and counts the positions in it that must be checked later.
-pub(in crate::relay) fn send_page(shared: &Shared, sent: &mut RelayMailQueue, to: CoreId, page: Page) {
-    let unknown = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
-    if unknown > 0 {
-        shared.counts.judgements.fetch_add(unknown, Ordering::Relaxed);
-    }
-    sent.push_back((to, RelayMail::Page(Box::new(page))));
 }
 
 /// Returns the positions that decide whether a resuming consumer has missed events of a session.

@@ -3,8 +3,8 @@
 //! Buffering an event probes its session's hash table for a duplicate, and evicting one probes it again. With many
 //! sessions, both probes miss the cache. Loading the buckets of several events at once lets those misses overlap.
 
+use crate::relay::directory::Directory;
 use crate::relay::event::Batch;
-use crate::relay::owner::directory::Directory;
 
 /// Events whose buckets are loaded together.
 const WINDOW_EVENTS: usize = 64;

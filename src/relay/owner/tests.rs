@@ -6,7 +6,8 @@ use crate::relay::event::Fingerprinter;
 use crate::relay::event::testing::parsed;
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::page::{Cursor, Page, PageMemory, PageRequest, ReplayPhase};
+use crate::relay::mail::page::{Page, PageItem, PageMemory, PageRequest, PageRequester};
+use crate::relay::mail::progress::{GapNotices, ReadProgress, ReplayPhase};
 
 const BUDGETS: Budgets = Budgets::tiny();
 const HERE: CoreId = CoreId(0);
@@ -33,9 +34,9 @@ fn owner_with_events() -> (Owner, Parser) {
     (owner, parser)
 }
 
-fn ask(owner: &mut Owner, filter: &Arc<Filter>, sub: SubRef, cursor: Cursor) {
+fn ask(owner: &mut Owner, filter: &Arc<Filter>, sub: SubRef, progress: ReadProgress) {
     let requester = PageRequester::Subscription(sub);
-    let request = PageRequest { requester, filter: Arc::clone(filter), cursor, memory: PageMemory::default() };
+    let request = PageRequest { requester, filter: Arc::clone(filter), progress, memory: PageMemory::default() };
     owner.push(HERE, OwnerInput::ReadPage(Box::new(request)));
 }
 
@@ -50,14 +51,8 @@ fn replays_that_match_nothing_share_the_scan_budget() {
     let (mut owner, mut parser) = owner_with_events();
     let filter = Arc::new(Filter::parse(br#"{"run":"nothing"}"#, 10).unwrap());
     for slot in 0..REPLAYS {
-        let cursor = Cursor {
-            snapshot: owner.arrival,
-            source: Default::default(),
-            announce: false,
-            live: false,
-            phase: ReplayPhase::everything(),
-        };
-        ask(&mut owner, &filter, SubRef { slot, generation: 0 }, cursor);
+        let progress = ReadProgress::new(ReplayPhase::Sessions(Box::default()), owner.arrival, GapNotices::None, false);
+        ask(&mut owner, &filter, SubRef { slot, generation: 0 }, progress);
     }
     let mut served = vec![0_usize; REPLAYS as usize];
     let mut open = REPLAYS;
@@ -74,7 +69,7 @@ fn replays_that_match_nothing_share_the_scan_budget() {
             let PageRequester::Subscription(sub) = page.requester else { panic!("only replays asked for pages") };
             served[sub.slot as usize] += page.scanned;
             match page.next {
-                Some(cursor) => ask(&mut owner, &filter, sub, cursor),
+                Some(progress) => ask(&mut owner, &filter, sub, progress),
                 None => open -= 1,
             }
         }

@@ -8,6 +8,9 @@
 //! That needs a cursor with one entry for each current owner. A cursor from a relay that assigned sessions differently
 //! is therefore *levelled* first: all owners are read up to the same arrival number, in passes of growing length, until
 //! every entry of the old cursor is reached. After each pass, the consumer gets its old cursor with raised entries.
+//!
+//! If the archive is needed, each pass begins with a joint read of all owners, because an archive holds their events in
+//! one order.
 
 use std::sync::Arc;
 
@@ -15,10 +18,9 @@ use crate::base::footprint;
 use crate::engine::service::CoreId;
 use crate::protocol::owners::{CoreMask, CoreNumbers, Owners};
 use crate::protocol::paging::Paging;
-use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX};
+use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX, UncheckedTag};
 use crate::relay::filter::Filter;
-use crate::relay::mail::page::{Cursor, HistorySource, ReplayPhase};
-use crate::relay::mail::resume::ResumeWalk;
+use crate::relay::mail::progress::{ArrivalRound, GapNotices, JointRange, ReadProgress, ReplayPhase};
 
 /// The arrival numbers in the first levelling pass. Every resume begins with a short pass, so that a connection that
 /// keeps breaking still makes progress.
@@ -36,8 +38,6 @@ pub(crate) struct CursorReplay {
     levelling: Option<Levelling>,
     /// Bytes of events that were queued since the last cursor.
     uncovered_bytes: usize,
-    /// The size in bytes of the list of sessions that the current owner is merging.
-    pending_bytes: usize,
 }
 
 /// What a subscription's first replay begins with.
@@ -52,6 +52,8 @@ struct Opening {
     uneven: (CoreMask, u64),
     /// The owners that hold no event after the cursor.
     up_to_date: CoreMask,
+    needs_archive: bool,
+    unchecked: Option<UncheckedTag>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -75,7 +77,7 @@ impl CursorReplay {
         let (point, gap) = match &start {
             CursorStart::Now | CursorStart::Start => (None, None),
             CursorStart::After(cursor) => match timeline.resolve(cursor) {
-                Some(point) => (Some(Arc::clone(&point)), point.precedes_unseen().then_some(GapReason::Evicted)),
+                Some(point) => (Some(Arc::clone(&point)), point.is_doubtful().then_some(GapReason::Evicted)),
                 None => (None, Some(GapReason::UnknownCursor)),
             },
         };
@@ -87,14 +89,18 @@ impl CursorReplay {
                 uneven = (uneven.0.union(CoreMask::of(owner)), uneven.1.max(highest.get(owner).unwrap_or(0)));
             }
         }
-        replay.opening = Some(Opening { start, point, gap, uneven, up_to_date: CoreMask::NONE });
+        // With a resume point, the owners report whether memory is enough. A single owner can just try.
+        let needs_archive = timeline.has_archive() && point.is_none() && watched.len() > 1;
+        let unchecked = point.as_ref().and_then(|point| point.unchecked_tag());
+        replay.opening =
+            Some(Opening { start, point, gap, uneven, up_to_date: CoreMask::NONE, needs_archive, unchecked });
         replay
     }
 
     /// Creates the state of a subscription that is live on all `watched` owners, and is about to fall behind on one.
     pub(super) fn catch_up(watched: CoreMask) -> Self {
         let progress = CoreNumbers::new(watched, 0);
-        Self { opening: None, progress, levelling: None, uncovered_bytes: 0, pending_bytes: 0 }
+        Self { opening: None, progress, levelling: None, uncovered_bytes: 0 }
     }
 
     /// Returns the heap size in bytes of a replay from `watched` owners with one page request, excluding the cursor
@@ -102,7 +108,7 @@ impl CursorReplay {
     pub(super) fn footprint(watched: usize) -> usize {
         footprint::allocation(size_of::<Self>())
             + CoreNumbers::footprint(watched)
-            + footprint::allocation(size_of::<ResumeWalk>())
+            + footprint::allocation(size_of::<ArrivalRound>())
     }
 
     pub(super) fn owners(&self) -> CoreMask {
@@ -121,7 +127,7 @@ impl CursorReplay {
         self.opening.as_ref()?.gap
     }
 
-    /// Records a gap that an owner found while it registered the subscription.
+    /// Records a gap that an owner found while it registered the subscription, or that a joint read found.
     pub(super) fn note_gap(&mut self, reason: GapReason) {
         let Some(opening) = &mut self.opening else { return };
         if reason == GapReason::UnknownCursor {
@@ -135,6 +141,13 @@ impl CursorReplay {
     pub(super) fn note_up_to_date(&mut self, owner: CoreId) {
         if let Some(opening) = &mut self.opening {
             opening.up_to_date.insert(owner);
+        }
+    }
+
+    /// Records that an owner's memory lacks events after the cursor.
+    pub(super) fn note_uncached(&mut self) {
+        if let Some(opening) = &mut self.opening {
+            opening.needs_archive = true;
         }
     }
 
@@ -187,21 +200,43 @@ impl CursorReplay {
         snapshot: u64,
         live: bool,
         has_skipped_live: bool,
-    ) -> Option<Cursor> {
-        let Opening { start, point, gap, .. } = self.opening.as_ref()?;
+    ) -> Option<ReadProgress> {
         let (after, level) = (self.progress.get(owner)?, self.levelling.map(|levelling| levelling.level));
         let until = level.unwrap_or(snapshot).max(after);
         if until == after && (level.is_some() || !has_skipped_live) {
             return None;
         }
-        let walk = ResumeWalk {
+        Some(ReadProgress::new(
+            self.first_round(after, snapshot)?,
+            until,
+            GapNotices::ForCursor,
+            live && level.is_none(),
+        ))
+    }
+
+    /// Returns the request that reads this pass for all owners from the archive, unless that is needless or done.
+    pub(super) fn joint_request(&self, snapshots: &CoreNumbers) -> Option<ReadProgress> {
+        let opening = self.opening.as_ref().filter(|opening| opening.needs_archive)?;
+        let level = self.levelling.map_or(u64::MAX, |levelling| levelling.level);
+        // An owner that is ahead of this pass is included, so that its gap is reported before any event.
+        let behind = || self.progress.iter().filter(|(owner, after)| Some(*after) < snapshots.get(*owner));
+        let lowest = behind().map(|(_, after)| after).min().filter(|lowest| *lowest < level)?;
+        let mut until = CoreNumbers::new(behind().map(|(owner, _)| owner).collect(), 0);
+        snapshots.iter().for_each(|(owner, snapshot)| until.set(owner, snapshot.min(level)));
+        let range = JointRange { after: self.progress.clone(), until, unchecked: opening.unchecked };
+        Some(ReadProgress::joint(self.first_round(lowest, snapshots.max()?)?, range, GapNotices::ForCursor))
+    }
+
+    fn first_round(&self, after: u64, snapshot: u64) -> Option<ReplayPhase> {
+        let Opening { start, point, gap, .. } = self.opening.as_ref()?;
+        Some(ReplayPhase::Arrivals(Box::new(ArrivalRound {
+            after,
             point: point.clone(),
-            is_start: *start == CursorStart::Start,
+            is_start: *start == CursorStart::Start && after == 0,
             // The opening notice covers all losses up to the registration.
             reported: if gap.is_some() { snapshot } else { 0 },
-            ..ResumeWalk::new(after, until)
-        };
-        Some(page_request(walk, live && level.is_none()))
+            ..ArrivalRound::default()
+        })))
     }
 
     /// Returns whether owners are being read only up to a common level, so that none of them goes live.
@@ -223,9 +258,10 @@ impl CursorReplay {
     }
 
     /// Queues an owner whose events after the arrival number `after` were not delivered live.
-    pub(super) fn fall_behind(&mut self, paging: &mut Paging<Cursor>, owner: CoreId, after: u64) {
+    pub(super) fn fall_behind(&mut self, paging: &mut Paging<ReadProgress>, owner: CoreId, after: u64) {
         self.progress.set(owner, after);
-        paging.push(owner, page_request(ResumeWalk::new(after, after), true));
+        let round = ReplayPhase::Arrivals(Box::new(ArrivalRound { after, ..ArrivalRound::default() }));
+        paging.push(owner, ReadProgress::new(round, after, GapNotices::ForCursor, true));
     }
 
     /// Returns how far the events of a watched owner that is not live have been delivered.
@@ -255,14 +291,6 @@ impl CursorReplay {
         self.progress.set(owner, covered.max(self.progress.get(owner).unwrap_or(0)));
         self.uncovered_bytes = uncovered_bytes;
     }
-
-    pub(super) fn pending_bytes(&self) -> usize {
-        self.pending_bytes
-    }
-
-    pub(super) fn set_pending_bytes(&mut self, bytes: usize) {
-        self.pending_bytes = bytes;
-    }
 }
 
 /// Returns, for each `watched` owner, the lowest and the highest entry of `point` among the sessions that can match.
@@ -286,10 +314,4 @@ fn entry_ranges(
         None => watched.iter().for_each(|owner| include(owner, point.range(owner))),
     }
     (lowest, highest)
-}
-
-/// Returns the first page request of a walk. Unless `live` is set, the replay ends with the walk's first round.
-fn page_request(walk: ResumeWalk, live: bool) -> Cursor {
-    let (snapshot, phase) = (walk.until, ReplayPhase::Resume(Box::new(walk)));
-    Cursor { snapshot, announce: true, live, phase, source: HistorySource::default() }
 }

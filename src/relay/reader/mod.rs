@@ -12,6 +12,7 @@ mod cursor_replay;
 pub mod describe;
 pub mod fanout;
 mod heartbeat;
+mod page_delivery;
 mod page_turns;
 pub mod positions;
 pub(crate) mod registration;
@@ -269,6 +270,7 @@ impl Reader {
         {
             return match page.items[..] {
                 [PageItem::Gap(reason)] => subscription.note_gap(reason),
+                [PageItem::Uncached] => subscription.note_uncached(),
                 _ => subscription.note_up_to_date(owner),
             };
         }

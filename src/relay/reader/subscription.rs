@@ -19,11 +19,12 @@ use crate::protocol::paging::Paging;
 use crate::protocol::run_group::GroupMember;
 
 use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint};
-use crate::relay::event::Position;
+use crate::relay::event::{Attribute, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::page::{Asked, Cursor, HistorySource, ReplayPhase};
-use crate::relay::mail::resume::ResumeWalk;
+use crate::relay::mail::progress::{
+    ArrivalRound, Asked, GapNotices, JointRange, PageSource, ReadProgress, ReplayPhase,
+};
 use crate::relay::reader::class::{ClassId, ClassMembership};
 use crate::relay::reader::cursor_replay::CursorReplay;
 
@@ -54,14 +55,20 @@ impl SubscriptionStart {
 
 #[derive(Debug)]
 pub struct Replay {
-    /// The cursors of the owners that have requested positions, or whose reading has begun.
-    pub paging: Paging<Cursor>,
+    /// The progress of the owners that have requested positions, or whose reading has begun.
+    pub paging: Paging<ReadProgress>,
     /// The other owners that are left. Each is queued or skipped when its turn comes.
     pub(super) unread: CoreMask,
     /// Each owner's arrival number at registration. A stream with `live=0` ends there. Empty for a catch-up.
     pub(super) snapshots: CoreNumbers,
-    /// Whether a replay without a cursor reads all buffered events, and not only those after its positions.
-    reads_everything: bool,
+    /// The notices of a replay without a cursor.
+    notices: GapNotices,
+    /// The store from which all sessions must be read, until that joint read begins.
+    all_sessions: Option<PageSource>,
+    /// Whether the current read covers all owners, up to `snapshots`.
+    pub(super) is_joint: bool,
+    /// The value of [`ReadProgress::grown_bytes`] for the current read.
+    pub(super) progress_bytes: usize,
     /// The bytes that are charged in addition to the subscription's weight.
     growth: usize,
     /// Whether live delivery follows.
@@ -101,7 +108,20 @@ impl Replay {
                 replay.cursors = Some(Box::new(CursorReplay::new(start, timeline, filter, watched, owners)));
             }
             SubscriptionStart::Now | SubscriptionStart::All => {
-                (replay.unread, replay.reads_everything) = (watched, true)
+                replay.notices = GapNotices::None;
+                match filter.texts(Attribute::Session) {
+                    // A single session needs no list, so memory can serve it.
+                    Some([session]) => {
+                        let asked = VecDeque::from([Asked { session: Arc::clone(session), position: None }]);
+                        let request = replay.request(0, ReplayPhase::Positions { asked, at: None });
+                        replay.paging = Paging::new([(owners.owner_of(&**session), request)]);
+                    }
+                    // Dashboards send this at every load, which must not read a cluster's whole stream.
+                    None if live && timeline.is_shared() => {
+                        (replay.unread, replay.all_sessions) = (watched, Some(PageSource::Memory))
+                    }
+                    _ => (replay.unread, replay.all_sessions) = (watched, Some(PageSource::Any)),
+                }
             }
             SubscriptionStart::Positions(asked) => {
                 let mut by_owner: BTreeMap<CoreId, VecDeque<Asked>> = BTreeMap::new();
@@ -124,7 +144,10 @@ impl Replay {
             paging: Paging::new([]),
             unread: CoreMask::NONE,
             snapshots: CoreNumbers::default(),
-            reads_everything: false,
+            notices: GapNotices::BySession,
+            all_sessions: None,
+            is_joint: false,
+            progress_bytes: 0,
             growth: 0,
             live,
             announced: HashMap::new(),
@@ -138,19 +161,28 @@ impl Replay {
         self.snapshots.cores()
     }
 
-    fn request(&self, snapshot: u64, phase: ReplayPhase) -> Cursor {
-        Cursor { snapshot, source: HistorySource::default(), announce: !self.reads_everything, live: self.live, phase }
+    fn request(&self, snapshot: u64, phase: ReplayPhase) -> ReadProgress {
+        ReadProgress::new(phase, snapshot, self.notices, self.live)
+    }
+
+    /// Returns the first page request of a joint read, if one is due.
+    fn joint_request(&self) -> Option<ReadProgress> {
+        if let Some(cursors) = &self.cursors {
+            return cursors.joint_request(&self.snapshots);
+        }
+        let source = self.all_sessions?;
+        let range = JointRange { until: self.snapshots.clone(), ..JointRange::default() };
+        Some(ReadProgress { source, ..ReadProgress::joint(ReplayPhase::Sessions(Box::default()), range, self.notices) })
     }
 
     /// Returns the first page request for an unread owner, or `None` if it has nothing to replay. `newest_live` is the
     /// arrival number of its last event that this core has received.
-    fn first_request(&self, owner: CoreId, newest_live: u64) -> Option<Cursor> {
+    fn first_request(&self, owner: CoreId, newest_live: u64) -> Option<ReadProgress> {
         let snapshot = self.snapshots.get(owner)?;
         // The owner sends this core every matching event that follows the registration.
         let has_skipped_live = self.live && newest_live > snapshot;
         match &self.cursors {
             Some(cursors) => cursors.first_request(owner, snapshot, self.live, has_skipped_live),
-            None if self.reads_everything => Some(self.request(snapshot, ReplayPhase::everything())),
             None => has_skipped_live
                 .then(|| self.request(snapshot, ReplayPhase::Positions { asked: VecDeque::new(), at: None })),
         }
@@ -170,17 +202,18 @@ impl Replay {
 
     /// Returns the heap size in bytes of a replay from `owners` owners that reads one at a time.
     fn footprint(owners: usize) -> usize {
-        footprint::allocation(size_of::<Self>()) + CoreNumbers::footprint(owners) + Paging::<Cursor>::footprint(1)
+        footprint::allocation(size_of::<Self>()) + CoreNumbers::footprint(owners) + Paging::<ReadProgress>::footprint(1)
     }
 
     /// Returns the bytes in use that the subscription's weight does not include.
     fn measure_growth(&self) -> usize {
-        self.cursors.as_ref().map_or(0, |cursors| {
-            let per_walk = Paging::<Cursor>::footprint(1) + footprint::allocation(size_of::<ResumeWalk>());
-            let state = Self::footprint(0) + CursorReplay::footprint(cursors.owners().len());
-            let further_walks = self.paging.capacity().saturating_sub(1) * per_walk;
-            cursors.pending_bytes() + further_walks + if cursors.is_catch_up() { state } else { 0 }
-        })
+        self.progress_bytes
+            + self.cursors.as_ref().map_or(0, |cursors| {
+                let per_walk = Paging::<ReadProgress>::footprint(1) + footprint::allocation(size_of::<ArrivalRound>());
+                let state = Self::footprint(0) + CursorReplay::footprint(cursors.owners().len());
+                let further_walks = self.paging.capacity().saturating_sub(1) * per_walk;
+                further_walks + if cursors.is_catch_up() { state } else { 0 }
+            })
     }
 }
 
@@ -370,6 +403,13 @@ impl Subscription {
         }
     }
 
+    /// Records that a registering subscription with a cursor has missed events that an owner's memory lacks.
+    pub(super) fn note_uncached(&mut self) {
+        if let Some(cursors) = self.registering_cursors() {
+            cursors.note_uncached();
+        }
+    }
+
     fn registering_cursors(&mut self) -> Option<&mut CursorReplay> {
         let Stage::Registering { replay: Some(replay), .. } = &mut self.stage else { return None };
         replay.cursors.as_deref_mut()
@@ -428,8 +468,8 @@ impl Subscription {
         let Stage::Registering { waiting, replay } = &mut self.stage else { return false };
         waiting.remove(owner);
         if let Some(replay) = replay {
-            if let Some(cursor) = replay.paging.cursor_mut(owner) {
-                cursor.snapshot = arrival;
+            if let Some(progress) = replay.paging.cursor_mut(owner) {
+                progress.until = arrival;
             }
             replay.snapshots.set(owner, arrival);
             covers_since(&mut self.covered, owner, arrival);
@@ -490,11 +530,20 @@ impl Subscription {
     /// Makes the next unread owner the one to read, and finishes those before it that have nothing to replay. No page
     /// may be outstanding. `newest_live` has each owner's last event that this core has received.
     pub(super) fn queue_next_owner(&mut self, newest_live: &[u64]) {
+        let spread = self.conn.slot as usize;
+        if let Some(replay) = self.replay_mut()
+            // Any owner can begin a joint read.
+            && let Some(owner) = replay.unread.iter().nth(spread % replay.unread.len().max(1))
+            && let Some(progress) = replay.joint_request()
+        {
+            (replay.is_joint, replay.all_sessions) = (true, None);
+            return replay.paging.push_first(owner, progress);
+        }
         while let Some(replay) = self.replay_mut()
             && let Some(owner) = replay.unread.pop()
         {
             match replay.first_request(owner, newest_live[usize::from(owner.0)]) {
-                Some(cursor) => return replay.paging.push_first(owner, cursor),
+                Some(progress) => return replay.paging.push_first(owner, progress),
                 None => self.on_owner_replayed(owner),
             }
         }
@@ -655,7 +704,7 @@ pub(super) fn resume_footprint(from: &SubscriptionStart, live: bool, is_socket: 
             let owners = asked.len().min(CORES_MAX);
             let lists =
                 owners * footprint::allocation(4 * size_of::<Asked>()) + asked.len() * footprint::item::<Asked>();
-            let replay = Replay::footprint(watched + owners) + Paging::<Cursor>::footprint(owners) + lists;
+            let replay = Replay::footprint(watched + owners) + Paging::<ReadProgress>::footprint(owners) + lists;
             let gap_checks = asked.len() * footprint::table_entry::<(Arc<str>, PendingGap)>();
             // A WebSocket's positions share their names. On SSE, a pending gap check copies its name.
             if is_socket {

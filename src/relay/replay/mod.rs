@@ -1,3 +1,156 @@
-//! Reads past events, for replays and for `GET /history`.
+//! Reads past events, for replays and for `GET /history` (protocol §3, §10, §11).
+//!
+//! The same code reads every [`EventStore`]: an owner's memory (`memory.rs`) and the *archive*, which is `history.db` or
+//! a NATS stream. `router.rs` chooses the store for each page, and `gap.rs` decides who is told of lost events. Stores
+//! agree on arrival numbers and sort keys, so a read can change between them at any event.
+//!
+//! Neither an owner nor a store keeps state for a read. The consumer's core sends a [`ReadProgress`] with each request
+//! and gets it back advanced. A replay has two phases:
+//!
+//! 1. It reads the events from before the subscription: by position (`sessions.rs`) or, for a cursor, by arrival.
+//!    `from=all`, and a cursor that needs the archive, do this for all owners in one *joint* read.
+//! 2. On each owner, it reads later events in rounds (`arrivals.rs`), until none has arrived since the last round. The
+//!    owner itself reads that last page, which travels in the same FIFO queue as live events. The switch to live
+//!    delivery therefore leaves no gap.
+//!
+//! A page is limited by the bytes examined, not by those that match, so a read cannot block a thread.
 
+mod arrivals;
+mod gap;
+mod history;
+mod memory;
+pub(crate) mod router;
+mod sessions;
 pub(crate) mod store;
+#[cfg(test)]
+mod tests;
+pub(crate) mod visibility;
+mod writer;
+
+use crate::engine::service::CoreId;
+use crate::relay::event::Parser;
+use crate::relay::mail::page::{Page, PageItem, PageRequest, PageRequester};
+use crate::relay::mail::progress::{ArrivalRound, GapNotices, PageSource, ReadProgress, ReplayPhase};
+use crate::relay::shared::Shared;
+use store::{ANY_TIME, EventSelection, EventStore, ReadScope, StoreResult};
+use writer::ReplayPageWriter;
+
+/// What it means if a store lacks an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StoreRole {
+    /// The store is memory, and the event is lost.
+    Only,
+    /// The store is memory, and the archive may have the event.
+    Cache,
+    /// The event is lost.
+    Archive,
+}
+
+#[derive(Debug)]
+pub(crate) enum ReadOutcome {
+    Page(Page),
+    /// The store could not go on. The request holds the items and the progress so far.
+    Missed(PageRequest),
+    /// The consumer must resume again, to learn which of its sessions have lost events.
+    Reconnect(PageRequester),
+}
+
+/// The result of one step of a phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PhaseStep {
+    Continue,
+    EndPage,
+    Finished,
+    Reconnect,
+}
+
+/// Fills a page from the archive, for a request that `owner` has passed on.
+pub(crate) fn read_archive(
+    store: &dyn EventStore,
+    shared: &Shared,
+    owner: CoreId,
+    parser: &mut Parser,
+    request: PageRequest,
+) -> ReadOutcome {
+    PageReader { store, role: StoreRole::Archive, shared, owner, newest: 0 }.read(parser, request)
+}
+
+#[derive(Clone, Copy)]
+struct PageReader<'a> {
+    store: &'a dyn EventStore,
+    role: StoreRole,
+    shared: &'a Shared,
+    owner: CoreId,
+    /// The owner's newest arrival number, or 0 in the archive.
+    newest: u64,
+}
+
+impl PageReader<'_> {
+    fn read(self, parser: &mut Parser, request: PageRequest) -> ReadOutcome {
+        let PageRequest { requester, filter, mut progress, memory } = request;
+        let mut writer = ReplayPageWriter::new(parser, &filter, progress.notices, memory, self.shared);
+        let end = self.fill(&mut writer, &mut progress);
+        let (memory, scanned) = writer.finish();
+        let next = match end {
+            Ok(PhaseStep::Continue | PhaseStep::EndPage) => Some(progress),
+            Ok(PhaseStep::Finished) => None,
+            Ok(PhaseStep::Reconnect) => return ReadOutcome::Reconnect(requester),
+            Err(_) => return ReadOutcome::Missed(PageRequest { requester, filter, progress, memory }),
+        };
+        ReadOutcome::Page(Page { arrival: self.newest, scanned, ..Page::new(requester, next, memory) })
+    }
+
+    /// Reads until the page ends or the last phase is finished.
+    fn fill(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
+        // After a round of several pages, the reader gives the other owners a turn.
+        let yields = progress.notices == GapNotices::ForCursor && !progress.is_between_rounds();
+        loop {
+            let mut step = self.step(writer, progress)?;
+            if step == PhaseStep::Finished {
+                if progress.notices == GapNotices::ForCursor {
+                    writer.push(PageItem::Covered(progress.until));
+                }
+                let is_archive = self.role == StoreRole::Archive;
+                if progress.live && (is_archive || progress.until < self.newest) {
+                    begin_round(progress, self.newest);
+                    step = if yields || is_archive { PhaseStep::EndPage } else { PhaseStep::Continue };
+                }
+            }
+            if step != PhaseStep::Continue || writer.is_full() {
+                return Ok(step);
+            }
+        }
+    }
+
+    fn step(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
+        let ReadProgress { phase, until, joint, source, .. } = progress;
+        let scope = joint.as_ref().map_or(ReadScope::Owner(self.owner, *until), |range| ReadScope::Joint(&range.until));
+        let selection = EventSelection { filter: writer.filter(), owners: &self.shared.owners, scope, times: ANY_TIME };
+        match phase {
+            ReplayPhase::Positions { asked, at } => self.read_positions(writer, &selection, asked, at, source),
+            ReplayPhase::Sessions(walk) => self.read_sessions(writer, selection, walk),
+            ReplayPhase::Arrivals(round) => {
+                if self.needs_sorting(&selection, round)? {
+                    *phase = ReplayPhase::Sessions(Box::default());
+                    return Ok(PhaseStep::Continue);
+                }
+                self.read_round(writer, &selection, round, joint.as_deref())
+            }
+            // The page carries the query back, finished or not.
+            ReplayPhase::History(query) => {
+                history::read(self.store, writer, selection, query).map(|()| PhaseStep::EndPage)
+            }
+        }
+    }
+}
+
+/// Begins the round that follows a finished phase, and ends at the arrival number `newest`.
+fn begin_round(progress: &mut ReadProgress, newest: u64) {
+    let mut next = ArrivalRound { after: progress.until, ..ArrivalRound::default() };
+    if let ReplayPhase::Arrivals(round) = &mut progress.phase {
+        (next.point, next.reported) = (round.point.take(), round.reported);
+    }
+    progress.phase = ReplayPhase::Arrivals(Box::new(next));
+    progress.until = progress.until.max(newest);
+    progress.source = PageSource::Any;
+}

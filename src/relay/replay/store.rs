@@ -54,7 +54,7 @@ impl EventSelection<'_> {
     pub(crate) fn until(&self) -> u64 {
         match self.scope {
             ReadScope::Owner(_, until) => until,
-            ReadScope::Joint(untils) => untils.cores().iter().filter_map(|core| untils.get(core)).max().unwrap_or(0),
+            ReadScope::Joint(untils) => untils.max().unwrap_or(0),
         }
     }
 

@@ -12,8 +12,7 @@ use crate::protocol::run_group::GroupMember;
 use crate::relay::event::{Event, Position};
 use crate::relay::frames::Arrived;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::page::{Cursor, ReplayPhase};
-use crate::relay::mail::resume::shorten_round;
+use crate::relay::mail::progress::{ReadProgress, ReplayPhase};
 use crate::relay::reader::class::{ClassId, EventOrigin};
 use crate::relay::reader::consumer::{Consumer, ConsumerPush};
 use crate::relay::reader::consumers::Consumers;
@@ -102,18 +101,17 @@ impl Consumers {
         }
     }
 
-    /// Records the size of a cursor replay's `next` page request. If memory is short, the request is made smaller.
-    pub(crate) fn fit_walk(&mut self, sub: SubRef, next: Option<&mut Cursor>) {
-        let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
-        let Some(cursors) = replay.and_then(|replay| replay.cursors.as_mut()) else { return };
-        let mut bytes = 0;
-        if let Some(Cursor { phase: ReplayPhase::Resume(walk), .. }) = next {
-            if self.shared.replays_too_much(walk.pending_bytes().saturating_sub(cursors.pending_bytes())) {
-                shorten_round(walk, MERGED_SESSIONS_MIN);
+    /// Records the size of a replay's `next` page request. If memory is short, the request is made smaller.
+    pub(crate) fn fit_walk(&mut self, sub: SubRef, next: Option<&mut ReadProgress>) {
+        let Some(replay) = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut) else { return };
+        replay.progress_bytes = next.map_or(0, |next| {
+            if self.shared.replays_too_much(next.grown_bytes().saturating_sub(replay.progress_bytes))
+                && let ReplayPhase::Arrivals(round) = &mut next.phase
+            {
+                round.merge.pending.shorten(MERGED_SESSIONS_MIN);
             }
-            bytes = walk.pending_bytes();
-        }
-        cursors.set_pending_bytes(bytes);
+            next.grown_bytes()
+        });
     }
 
     /// Records that a connection has been sent a command as its target, so that a replay does not repeat the command.

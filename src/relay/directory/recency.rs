@@ -94,9 +94,20 @@ impl Recency {
         self.newest = slot;
     }
 
+    pub(super) fn tick(&self, slot: u32) -> u64 {
+        self.link(slot).tick
+    }
+
     pub(super) fn ascending(&self) -> impl Iterator<Item = (u64, u32)> {
+        self.ascending_from(None)
+    }
+
+    /// Returns the list from the tick of the listed slot `first` on, or all of it.
+    pub(super) fn ascending_from(&self, first: Option<u32>) -> impl Iterator<Item = (u64, u32)> {
         let follow = |slot: u32| Some(slot).filter(|&slot| slot != NONE);
-        std::iter::successors(follow(self.oldest), move |&slot| follow(self.link(slot).newer))
+        let tied = |slot: &u32| follow(self.link(*slot).older).filter(|older| self.tick(*older) == self.tick(*slot));
+        let first = std::iter::successors(first, tied).last();
+        std::iter::successors(follow(first.unwrap_or(self.oldest)), move |&slot| follow(self.link(slot).newer))
             .map(|slot| (self.link(slot).tick, slot))
     }
 

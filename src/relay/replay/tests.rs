@@ -1,28 +1,35 @@
 //! Tests of the gap notices in a catch-up while sessions are evicted and recreated between pages.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::router::PageRouter;
 use super::*;
 use crate::base::segment_pool::{PoolBudget, SegmentPool};
+use crate::limits::Limits;
 use crate::relay::buffer::NewEvent;
-use crate::relay::event::Fingerprinter;
-use crate::relay::event::Outline;
+use crate::relay::directory::Directory;
+use crate::relay::event::{Fingerprinter, Outline, Position};
+use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
+use crate::relay::mail::page::PageMemory;
 
-/// Limits each page to one event.
-const LIMITS: PageLimits = PageLimits { output: 2, scanned: 4 << 10 };
+/// An event that fills a page.
+static EVENT: [u8; 64 << 10] = [b' '; 64 << 10];
 
-/// A directory and the cursor of a reader that is catching up with it.
+/// A directory and the progress of a reader that is catching up with it.
 struct CatchingUp {
     directory: Directory,
     arrival: u64,
-    cursor: Option<Cursor>,
+    progress: Option<ReadProgress>,
 }
 
 impl CatchingUp {
     fn with(writes: &[&str]) -> Self {
         let directory = Directory::new(SegmentPool::new(PoolBudget::new(8 << 20)), 100, 1);
         let phase = ReplayPhase::Positions { asked: VecDeque::new(), at: None };
-        let cursor = Some(Cursor { snapshot: 0, source: Default::default(), announce: true, live: true, phase });
-        let mut catching_up = Self { directory, arrival: 0, cursor };
+        let progress = Some(ReadProgress::new(phase, 0, GapNotices::BySession, true));
+        let mut catching_up = Self { directory, arrival: 0, progress };
         writes.iter().for_each(|name| catching_up.write(name));
         catching_up
     }
@@ -31,7 +38,7 @@ impl CatchingUp {
         self.arrival += 1;
         let position = Some(Position { epoch: 0, seq: self.arrival });
         let (fingerprint, arrival) = (u128::from(self.arrival), self.arrival);
-        let event = NewEvent { raw: b"{}", position, fingerprint, arrival, outline: Outline::NONE };
+        let event = NewEvent { raw: &EVENT, position, fingerprint, arrival, outline: Outline::NONE };
         self.directory.write(name, &event, arrival).unwrap();
     }
 
@@ -44,11 +51,13 @@ impl CatchingUp {
     fn page(&mut self) -> String {
         let requester = PageRequester::Subscription(SubRef { slot: 0, generation: 0 });
         let filter = Arc::new(Filter::everything());
-        let cursor = self.cursor.take().unwrap();
-        let request = PageRequest { requester, filter, cursor, memory: PageMemory::default() };
+        let progress = self.progress.take().unwrap();
+        let request = PageRequest { requester, filter, progress, memory: PageMemory::default() };
         let mut parser = Parser::new(Fingerprinter::new());
-        let mut page = read(&mut self.directory, &mut parser, self.arrival, LIMITS, request);
-        self.cursor = page.next.take();
+        let (shared, directory) = (&Shared::new(Limits::default(), 1, false), &self.directory);
+        let router = PageRouter { shared, owner: CoreId(0), directory, newest: self.arrival, archive_disorder: None };
+        let ReadOutcome::Page(mut page) = router.read(&mut parser, request).0 else { panic!("no page was read") };
+        self.progress = page.next.take();
         let mut name = "";
         let mut told = Vec::new();
         for item in &page.items {
@@ -56,7 +65,7 @@ impl CatchingUp {
                 PageItem::Session { name: span, .. } => name = std::str::from_utf8(page.slice(*span)).unwrap(),
                 PageItem::Event { arrival, .. } => told.push(format!("{name}{arrival}")),
                 PageItem::Exhausted { .. } => told.push(format!("{name}!")),
-                PageItem::Unknown { .. } | PageItem::Gap(_) | PageItem::Covered(_) => {
+                PageItem::Unknown { .. } | PageItem::Gap(_) | PageItem::Covered(_) | PageItem::Uncached => {
                     panic!("unexpected item: {item:?}")
                 }
             }
@@ -67,7 +76,7 @@ impl CatchingUp {
     /// Summarizes all remaining pages.
     fn rest(&mut self) -> String {
         let mut told = Vec::new();
-        while self.cursor.is_some() {
+        while self.progress.is_some() {
             told.push(self.page());
         }
         told.retain(|page| !page.is_empty());

@@ -1,28 +1,9 @@
 //! Decides what a subscriber's filter and grants let it see of buffered and evicted sessions.
 
-use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
-
 use crate::relay::buffer::{Stored, agent_hash};
 use crate::relay::event::Attribute;
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
-use crate::relay::owner::directory::{Directory, Kept};
-
-/// Returns, in name order from `from` on, at least the sessions and tombstones that a filter admits. A filter that
-/// lists sessions costs one lookup for each, however many the directory holds.
-pub(super) fn candidates<'a>(
-    directory: &'a Directory,
-    filter: &'a Filter,
-    from: Bound<&'a str>,
-) -> impl Iterator<Item = (&'a Arc<str>, Kept<'a>)> {
-    let listed = filter.texts(Attribute::Session).map(|names| {
-        let skipped = names.partition_point(|name| !RangeBounds::<str>::contains(&(from, Bound::Unbounded), &**name));
-        names[skipped..].iter().filter_map(|name| Some((name, directory.find_kept(name)?)))
-    });
-    let all = listed.is_none().then(|| directory.kept(from));
-    listed.into_iter().flatten().chain(all.into_iter().flatten())
-}
 
 /// Returns whether a token may be told about a session without having received one of its events. `agent` is the
 /// [`agent_hash`] of the agent that began the session, or 0 if that is unknown.

@@ -24,8 +24,8 @@ use crate::base::segment_pool::{NoRoom, SegmentPool};
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
 use crate::relay::buffer::{Admission, Marks, NewEvent, PageCursor, PageEnd, ScanOrder, SessionBuffer, Stored};
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::owner::directory::recency::Recency;
-use crate::relay::owner::directory::tombstones::Tombstones;
+use crate::relay::directory::recency::Recency;
+use crate::relay::directory::tombstones::Tombstones;
 
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
 /// counts, with the spare capacity of growing tables.
@@ -41,11 +41,6 @@ pub struct SessionId {
 }
 
 impl SessionId {
-    /// Returns a number that no other session of this directory has or had.
-    pub(crate) fn generation(self) -> u64 {
-        self.generation
-    }
-
     /// Returns the id as numbers, for a message that comes back to this directory.
     pub(crate) fn parts(self) -> (u32, u64) {
         (self.slot, self.generation)
@@ -74,6 +69,15 @@ pub enum Kept<'a> {
     Held(SessionId, &'a SessionBuffer),
     /// The session was evicted, and only its marks remain.
     Gone(&'a Marks),
+}
+
+impl<'a> Kept<'a> {
+    pub(crate) fn marks(&self) -> &'a Marks {
+        match self {
+            Self::Held(_, buffer) => buffer.marks(),
+            Self::Gone(marks) => marks,
+        }
+    }
 }
 
 /// The amounts freed by evicting a session.
@@ -217,6 +221,26 @@ impl Directory {
         self.changes.newest_tick().max(self.tombstones.evicted_arrival()).max(self.forgotten_arrival())
     }
 
+    /// Returns the arrival number after which no event was evicted. This visits every session.
+    pub(crate) fn evicted_arrival(&self) -> u64 {
+        let trimmed = self.newest().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
+        trimmed.fold(self.tombstones.evicted_arrival().max(self.forgotten_arrival()), u64::max)
+    }
+
+    /// Evicts at least the events that arrived up to `arrival`. Returns how many sessions that has evicted whole.
+    pub(crate) fn expire(&mut self, arrival: u64) -> usize {
+        let mut emptied = Vec::new();
+        for (slot, session) in (0..).zip(&mut self.slots) {
+            let Some(Session { buffer, generation, .. }) = session else { continue };
+            if buffer.next_arrival(arrival, false).is_some() {
+                buffer.expire(&mut self.pool, arrival);
+            } else {
+                emptied.push(SessionId { slot, generation: *generation });
+            }
+        }
+        emptied.into_iter().filter_map(|id| self.evict(id)).count()
+    }
+
     /// Raises [`Directory::forgotten_arrival`] to that of an earlier process.
     pub(crate) fn forget_until(&mut self, arrival: u64) {
         self.tombstones.forget(arrival);
@@ -348,11 +372,28 @@ impl Directory {
         (names.len() <= count_max && self.tombstones.evicted_arrival() <= after).then_some(names)
     }
 
-    /// Returns the sessions, most recently written first, each with its rank: its last arrival number if `by_arrival`
-    /// is set, otherwise its tick.
-    pub(crate) fn ranked(&self, by_arrival: bool) -> impl Iterator<Item = (u64, &Arc<str>)> {
-        let list = if by_arrival { &self.changes } else { &self.recency };
-        list.descending().filter_map(|(rank, slot)| Some((rank, &self.slots[slot as usize].as_ref()?.name)))
+    /// Returns each session's tick and name, most recently written first.
+    pub(crate) fn ranked(&self) -> impl Iterator<Item = (u64, &Arc<str>)> {
+        self.recency.descending().filter_map(|(tick, slot)| Some((tick, &self.slots[slot as usize].as_ref()?.name)))
+    }
+
+    /// Returns each session's tick, slot, name and buffer, least recently written first. The list begins at `slot` if
+    /// that still has `tick`.
+    pub(crate) fn oldest_from(
+        &self,
+        tick: u64,
+        slot: u32,
+    ) -> impl Iterator<Item = (u64, u32, &Arc<str>, &SessionBuffer)> {
+        let is_unmoved = self.slots.get(slot as usize).is_some_and(Option::is_some) && self.recency.tick(slot) == tick;
+        self.recency.ascending_from(is_unmoved.then_some(slot)).filter_map(|(tick, slot)| {
+            let session = self.slots[slot as usize].as_ref()?;
+            Some((tick, slot, &session.name, &session.buffer))
+        })
+    }
+
+    /// Returns the tick of a session that is held.
+    pub(crate) fn tick(&self, id: SessionId) -> u64 {
+        self.recency.tick(id.slot)
     }
 
     /// Returns the number of sessions.

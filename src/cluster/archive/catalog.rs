@@ -1,0 +1,304 @@
+//! The index of the stream's sessions, by name and by their last event. An expired session stays as a tombstone.
+//!
+//! Above its memory limit, the catalog drops the least recently written sessions. Their events can still be read by
+//! name and by cursor.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeBounds;
+use std::sync::Arc;
+
+use super::chunk::StreamChunk;
+use super::session::CatalogSession;
+use crate::cluster::issuers::IssuerTable;
+use crate::cluster::record::{first_arrival, index_of};
+use crate::relay::cursor::UncheckedTag;
+use crate::relay::event::Event;
+use crate::relay::replay::store::LossHorizon;
+
+/// A session begins a new part after this many bytes of events.
+const PART_BYTES_MAX: usize = 1 << 20;
+/// A session's bytes in the catalog's tables.
+const INDEX_BYTES: usize = 96;
+/// How many repeated records are remembered. Others are recognized only if they are loaded with their first copy.
+const REPEATS_MAX: usize = 16 << 10;
+
+/// Converts between the stream's sequence numbers and arrival numbers, given the feed's base.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::cluster) struct StreamNumbering(pub u64);
+
+impl StreamNumbering {
+    pub(super) fn sequence_of(self, arrival: u64) -> u64 {
+        index_of(arrival).saturating_sub(self.0)
+    }
+
+    /// Returns an arrival number between the record with this sequence number and the record before it.
+    pub(super) fn before(self, sequence: u64) -> u64 {
+        first_arrival(self.0 + sequence) - 1
+    }
+}
+
+#[derive(Default)]
+pub(in crate::cluster) struct StreamCatalog {
+    numbering: StreamNumbering,
+    /// Changes whenever loaded chunks become outdated.
+    version: u64,
+    /// Whether the catalog covers the records before the feed's first.
+    is_complete: bool,
+    // The following six are arrival numbers, or 0.
+    /// How far the stream has been read.
+    until: u64,
+    /// How far NATS has discarded it.
+    floor: u64,
+    /// How far NATS had discarded it before this relay could read it.
+    unread: u64,
+    /// Where the feed began again after a gap.
+    gap: u64,
+    /// The last loss that the backfill has found.
+    hole: u64,
+    /// The last event of any session that the catalog has dropped.
+    dropped: u64,
+    slots: Vec<Option<Box<CatalogSession>>>,
+    vacant: Vec<u32>,
+    by_name: HashMap<Arc<str>, u32>,
+    by_rank: BTreeMap<u64, u32>,
+    /// At least the sessions that have unverified events.
+    unverified: BTreeSet<u32>,
+    /// The sequence numbers of the records that a relay's retry has stored again.
+    repeats: BTreeSet<u64>,
+    /// The relays that wrote the records before the feed's first, and the feed's revocation of their tags.
+    issuers: IssuerTable,
+    revoked_until_ms: u64,
+    /// The sums of [`CatalogSession::bytes`], and their common limit.
+    bytes: (usize, usize),
+    bytes_max: usize,
+    /// The sessions below this rank have dropped their first and latest event.
+    stripped: u64,
+}
+
+impl StreamCatalog {
+    pub(in crate::cluster) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, ..Self::default() }
+    }
+
+    /// Empties the catalog for a feed that begins at the sequence number `first`.
+    pub(in crate::cluster) fn restart(&mut self, numbering: StreamNumbering, first: u64) {
+        let until = numbering.before(first);
+        let gap = if numbering.0 > 0 { until } else { 0 };
+        *self = Self {
+            numbering,
+            version: self.version + 1,
+            is_complete: first == 1,
+            until,
+            gap,
+            ..Self::new(self.bytes_max)
+        };
+    }
+
+    /// Records that the stream has been read up to this record.
+    pub(in crate::cluster) fn on_record(&mut self, sequence: u64, is_repeat: bool) {
+        self.until = self.numbering.before(sequence + 1) - 1;
+        if is_repeat && self.repeats.insert(sequence) && self.repeats.len() > REPEATS_MAX {
+            self.repeats.pop_first();
+        }
+    }
+
+    /// Adds an event. Returns false if it is a duplicate or came out of order.
+    pub(in crate::cluster) fn add(&mut self, event: &Event<'_>, arrival: u64) -> bool {
+        let Some(name) = event.session() else { return true };
+        let (floor, part_bytes) = (self.floor, PART_BYTES_MAX.min(self.bytes_max / 8));
+        let add = |session: &mut CatalogSession| session.add(event, arrival, floor, part_bytes);
+        let Some(&slot) = self.by_name.get(name) else {
+            let mut session = CatalogSession::new(name.into(), event, arrival, !self.has_unlisted());
+            add(&mut session);
+            self.insert(Box::new(session));
+            self.trim();
+            return true;
+        };
+        let is_in_order = self.update(slot, add) == Some(true);
+        if !is_in_order {
+            self.unverified.insert(slot);
+        }
+        self.trim();
+        is_in_order
+    }
+
+    fn insert(&mut self, session: Box<CatalogSession>) -> u32 {
+        let slot = self.vacant.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            (self.slots.len() - 1) as u32
+        });
+        let (own, ends) = session.bytes();
+        self.bytes = (self.bytes.0 + INDEX_BYTES + own, self.bytes.1 + ends);
+        self.by_name.insert(Arc::clone(session.name()), slot);
+        self.by_rank.insert(session.rank(), slot);
+        self.slots[slot as usize] = Some(session);
+        slot
+    }
+
+    fn remove(&mut self, slot: u32) -> Option<Box<CatalogSession>> {
+        let session = self.slots[slot as usize].take()?;
+        let (own, ends) = session.bytes();
+        self.bytes = (self.bytes.0 - INDEX_BYTES - own, self.bytes.1 - ends);
+        self.by_name.remove(session.name());
+        self.by_rank.remove(&session.rank());
+        self.unverified.remove(&slot);
+        self.vacant.push(slot);
+        Some(session)
+    }
+
+    fn update<T>(&mut self, slot: u32, change: impl FnOnce(&mut CatalogSession) -> T) -> Option<T> {
+        let session = self.slots[slot as usize].as_deref_mut()?;
+        let (rank, before) = (session.rank(), session.bytes());
+        let result = change(session);
+        let after = session.bytes();
+        self.bytes = (self.bytes.0 + after.0 - before.0, self.bytes.1 + after.1 - before.1);
+        if session.rank() != rank {
+            self.by_rank.remove(&rank);
+            self.by_rank.insert(session.rank(), slot);
+        }
+        Some(result)
+    }
+
+    /// Frees memory. A quarter of the limit is reserved for the first and latest events of the newest sessions.
+    fn trim(&mut self) {
+        while self.bytes.0 > self.bytes_max / 4 * 3
+            && let Some(oldest) = self.by_rank.values().next().copied().and_then(|slot| self.remove(slot))
+        {
+            let had_unlisted = self.has_unlisted();
+            self.dropped = self.dropped.max(oldest.arrivals().1);
+            if self.has_unlisted() && !had_unlisted {
+                tracing::warn!(
+                    sessions = self.by_name.len(),
+                    "the NATS stream has more sessions than this relay can index, so /history and from=all leave out \
+                     the oldest; raise AEP_CLUSTER_COLD_BYTES"
+                );
+            }
+        }
+        while self.bytes.0 + self.bytes.1 > self.bytes_max
+            && let Some((&rank, &slot)) = self.by_rank.range(self.stripped..).next()
+        {
+            self.stripped = rank + 1;
+            self.update(slot, CatalogSession::drop_ends);
+        }
+    }
+
+    /// Adds the catalog of the earlier records, which lacks those up to the arrival numbers `unread` and, in part, `hole`.
+    /// Returns the arrival number of the last event that has turned out to be out of order.
+    pub(super) fn prepend(&mut self, mut older: Self, issuers: IssuerTable, (unread, hole): (u64, u64)) -> u64 {
+        if older.has_unlisted() {
+            self.slots.iter_mut().flatten().for_each(|session| session.doubt_beginning());
+        }
+        let (had_unlisted, mut disordered) = (self.has_unlisted(), 0);
+        for mut session in older.slots.into_iter().flatten() {
+            match self.by_name.get(session.name()).copied().and_then(|slot| self.remove(slot)) {
+                // The session's later events may have been dropped.
+                None if had_unlisted => continue,
+                None => {}
+                Some(later) => {
+                    if !session.append(*later) {
+                        disordered = disordered.max(session.arrivals().1);
+                    }
+                }
+            }
+            let is_regular = session.is_regular();
+            let slot = self.insert(session);
+            self.unverified.extend((!is_regular).then_some(slot));
+        }
+        self.repeats.append(&mut older.repeats);
+        (self.issuers, self.unread, self.hole) = (issuers, unread, hole);
+        self.revoke_tags(0);
+        self.dropped = self.dropped.max(older.dropped);
+        self.floor = self.floor.max(unread);
+        (self.is_complete, self.version, self.stripped) = (true, self.version + 1, 0);
+        self.trim();
+        disordered
+    }
+
+    /// Applies a part of a session that was loaded from the arrival number `after` on.
+    pub(super) fn verify(&mut self, name: &str, after: u64, chunk: &StreamChunk) {
+        let Some(&slot) = self.by_name.get(name).filter(|_| self.is_complete) else { return };
+        let is_done = self.update(slot, |session| {
+            session.verify(after, chunk);
+            session.parts(0).iter().all(|part| part.unverified.is_none())
+        });
+        if is_done == Some(true) {
+            self.unverified.remove(&slot);
+        }
+    }
+
+    /// Records that NATS has discarded the records before the sequence number `first`.
+    pub(super) fn expire_before(&mut self, first: u64) {
+        if first > 1 {
+            self.floor = self.floor.max((self.numbering.before(first) - 1).min(self.until));
+        }
+    }
+
+    /// Revokes the tags that were in use at or before the stream time `until_ms`.
+    pub(in crate::cluster) fn revoke_tags(&mut self, until_ms: u64) {
+        self.revoked_until_ms = self.revoked_until_ms.max(until_ms);
+        self.issuers.revoke(self.revoked_until_ms);
+    }
+
+    pub(super) fn is_valid_tag(&self, (tag, highest): UncheckedTag) -> bool {
+        self.issuers.valid_tags().any(|(valid, end)| valid == tag && highest < end)
+    }
+
+    pub(super) fn horizon(&self) -> LossHorizon {
+        let unread = if self.is_complete { self.unread } else { self.floor };
+        let forgotten = unread.max(self.dropped.min(self.floor));
+        LossHorizon { removed: self.floor, forgotten, unattributed: self.gap.max(self.hole) }
+    }
+
+    pub(super) fn session(&self, name: &str) -> Option<&CatalogSession> {
+        self.slots[*self.by_name.get(name)? as usize].as_deref()
+    }
+
+    /// Returns the sessions in a range of ranks, with their slots.
+    pub(super) fn ranked(
+        &self,
+        ranks: impl RangeBounds<u64>,
+    ) -> impl DoubleEndedIterator<Item = (u32, &CatalogSession)> {
+        self.by_rank.range(ranks).filter_map(|(_, slot)| Some((*slot, self.slots[*slot as usize].as_deref()?)))
+    }
+
+    pub(super) fn unverified(&self) -> impl Iterator<Item = &CatalogSession> {
+        self.unverified.iter().filter_map(|slot| self.slots[*slot as usize].as_deref())
+    }
+
+    pub(super) fn is_repeat(&self, sequence: u64) -> bool {
+        self.repeats.contains(&sequence)
+    }
+
+    /// Returns whether the stream still has sessions that the catalog has dropped.
+    pub(super) fn has_unlisted(&self) -> bool {
+        self.dropped > self.floor
+    }
+
+    pub(in crate::cluster) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    pub(super) fn numbering(&self) -> StreamNumbering {
+        self.numbering
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(super) fn until(&self) -> u64 {
+        self.until
+    }
+
+    pub(in crate::cluster) fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    pub(super) fn gap(&self) -> u64 {
+        self.gap
+    }
+
+    pub(super) fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+}

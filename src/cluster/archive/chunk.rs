@@ -1,0 +1,74 @@
+//! Events that were loaded from the stream.
+
+use std::sync::Arc;
+
+use crate::base::footprint;
+use crate::relay::buffer::{Key, Stored};
+use crate::relay::event::{Outline, Position};
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ChunkKind {
+    /// A part of a session, sorted by position. If it is too large or has a gap, its beginning is cut off.
+    Part(Arc<str>),
+    /// The events of these sessions, or of all, in order of arrival. If it is too large, it ends early.
+    Window(Option<Vec<Arc<str>>>),
+}
+
+/// A chunk's kind, and the arrival number after which it begins.
+pub(super) type ChunkKey = (ChunkKind, u64);
+
+#[derive(Debug)]
+pub(super) struct ChunkRequest {
+    pub key: ChunkKey,
+    /// The last arrival number to load, or `None` for the newest.
+    pub until: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct ChunkEvent {
+    pub session: Arc<str>,
+    pub key: Key,
+    pub position: Option<Position>,
+    pub fingerprint: u128,
+    pub outline: Outline,
+    pub raw: Box<[u8]>,
+}
+
+impl ChunkEvent {
+    pub(super) fn stored(&self) -> Stored<'_> {
+        let Self { key, position, outline, .. } = *self;
+        Stored { position, placement: key.placement(), arrival: key.arrival(), outline, raw: &self.raw }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        footprint::item::<Self>() + footprint::allocation(self.raw.len()) + footprint::text(self.session.len())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct StreamChunk {
+    pub events: Vec<ChunkEvent>,
+    /// The arrival number up to which the stream was read.
+    pub until: u64,
+    /// The arrival numbers before which NATS has lost a record, in ascending order.
+    pub holes: Vec<u64>,
+    /// The arrival numbers of the duplicates that were left out.
+    pub duplicates: Vec<u64>,
+    /// Whether a part lacks its beginning because it is too large.
+    pub is_oversized: bool,
+    /// Whether a gap in the stream may hide events after a part's last.
+    pub has_uncertain_end: bool,
+    /// The hash of the agent of the first event.
+    pub agent: u64,
+}
+
+impl StreamChunk {
+    /// Returns whether a part lacks events that have not expired.
+    pub(super) fn is_cut(&self) -> bool {
+        self.is_oversized || !self.holes.is_empty()
+    }
+
+    pub(super) fn earliest(&self) -> Option<Position> {
+        self.events.iter().find_map(|event| event.position)
+    }
+}

@@ -1,0 +1,253 @@
+//! Reads a chunk from the stream, and checks that no record of it is missing.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+
+use super::catalog::{StreamCatalog, StreamNumbering};
+use super::chunk::{ChunkEvent, ChunkKind, ChunkRequest, StreamChunk};
+use crate::cluster::ClusterContext;
+use crate::cluster::nats::RETRY_DELAY;
+use crate::cluster::record::{ParsedRecord, RecordTopic};
+use crate::relay::buffer::{Key, agent_hash};
+use crate::relay::event::{Parser, Position, Scope};
+
+/// NATS may place a consumer on a server that has just failed or lacks records. Each attempt gets a new consumer.
+const READ_ATTEMPTS: u32 = 4;
+/// A window ends after this many bytes.
+const WINDOW_BYTES_MAX: usize = 4 << 20;
+/// The memory that a record takes while it is being checked.
+const RECORD_BYTES: usize = 48;
+
+/// Tells the catalog which records NATS has discarded.
+pub(super) async fn check_expiry(context: &ClusterContext) -> Result<(), String> {
+    let numbering = context.catalog().numbering();
+    let first = context.stream.first_sequence().await?;
+    let mut catalog = context.catalog();
+    if catalog.numbering() == numbering {
+        catalog.expire_before(first);
+    }
+    Ok(())
+}
+
+pub(super) async fn load(
+    context: &ClusterContext,
+    parser: &mut Parser,
+    request: &ChunkRequest,
+) -> Result<StreamChunk, String> {
+    let (version, mut attempts) = (context.catalog().version(), 0);
+    let mut chunk = loop {
+        attempts += 1;
+        match ChunkLoader::new(context, parser, request).read().await {
+            Ok(chunk) if chunk.holes.is_empty() || attempts == READ_ATTEMPTS || !context.stream.is_replicated() => {
+                break chunk;
+            }
+            Err(error) if attempts == READ_ATTEMPTS => return Err(error),
+            Ok(_) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    };
+    let mut catalog = context.catalog();
+    if let Some(hole) = chunk.holes.last() {
+        context.metrics.cluster_gaps.increment();
+        tracing::error!(
+            before_sequence = catalog.numbering().sequence_of(*hole),
+            "the NATS stream has lost part of a session's history, so consumers that need that part get a \
+             notice instead; check the NATS servers' logs for storage or replication errors"
+        );
+    }
+    context.metrics.cluster_cold_reads.add(u64::from(!chunk.events.is_empty()));
+    if let (ChunkKind::Part(name), after) = &request.key {
+        cut_at_losses(&mut chunk, catalog.gap());
+        sort_part(&mut chunk, &catalog, name);
+        if catalog.version() == version {
+            catalog.verify(name, *after, &chunk);
+        }
+    }
+    Ok(chunk)
+}
+
+/// Drops a part's events before its last loss. A resume from there then gets a notice, as it does after an eviction.
+fn cut_at_losses(chunk: &mut StreamChunk, gap: u64) {
+    // A relay cannot link to a record that it never read. So up to the feed's gap, positions are checked too.
+    let mut uncertain_after: Option<Position> = None;
+    for event in &chunk.events {
+        let Some(position) = event.position.filter(|_| event.position > uncertain_after) else { continue };
+        if uncertain_after.is_some_and(|highest| !position.follows(highest)) {
+            chunk.holes.push(event.key.arrival() - 1);
+        }
+        uncertain_after = (event.key.arrival() < gap).then_some(position);
+    }
+    chunk.holes.sort_unstable();
+    chunk.has_uncertain_end = uncertain_after.is_some();
+    chunk.events.retain(|event| Some(&event.key.arrival()) > chunk.holes.last());
+}
+
+/// Places a part's events that have no position, and sorts it.
+fn sort_part(chunk: &mut StreamChunk, catalog: &StreamCatalog, name: &str) {
+    let (session, mut highest) = (catalog.session(name), None);
+    chunk.events.retain(|event| session.is_none_or(|session| !session.is_duplicate(event.key.arrival())));
+    for event in &mut chunk.events {
+        highest = highest.max(event.position);
+        let placement =
+            event.position.or_else(|| highest.max(session.and_then(|session| session.highest_before(event))));
+        event.key = Key::new(placement, event.key.arrival());
+    }
+    chunk.events.sort_unstable_by_key(|event| event.key);
+}
+
+struct ChunkLoader<'a> {
+    context: &'a ClusterContext,
+    parser: &'a mut Parser,
+    request: &'a ChunkRequest,
+    numbering: StreamNumbering,
+    is_part: bool,
+    bytes_max: usize,
+    chunk: StreamChunk,
+    /// The sequence number of each missing record, and the arrival number before which it is missing.
+    missing: Vec<(u64, u64)>,
+}
+
+impl<'a> ChunkLoader<'a> {
+    fn new(context: &'a ClusterContext, parser: &'a mut Parser, request: &'a ChunkRequest) -> Self {
+        let (catalog, is_part) = (context.catalog(), matches!(request.key.0, ChunkKind::Part(_)));
+        let bytes_max = if is_part { catalog.bytes_max() } else { WINDOW_BYTES_MAX.min(catalog.bytes_max() / 4) };
+        let chunk = StreamChunk { until: request.until.unwrap_or(catalog.until()), ..StreamChunk::default() };
+        Self {
+            context,
+            parser,
+            request,
+            numbering: catalog.numbering(),
+            is_part,
+            bytes_max,
+            chunk,
+            missing: Vec::new(),
+        }
+    }
+
+    /// Returns the chunk's events in order of arrival, without duplicates.
+    async fn read(mut self) -> Result<StreamChunk, String> {
+        match &self.request.key.0 {
+            ChunkKind::Part(name) => self.read_subject(Some(name)).await?,
+            ChunkKind::Window(None) => self.read_subject(None).await?,
+            ChunkKind::Window(Some(names)) => {
+                for name in names {
+                    self.read_subject(Some(name)).await?;
+                    self.merge_window();
+                }
+            }
+        }
+        // Retention may have overtaken the reader. Only the records that are still stored are certain to be contiguous.
+        check_expiry(self.context).await?;
+        let (floor, mut chunk) = (self.context.catalog().floor(), self.chunk);
+        let lost = self.missing.iter().filter(|(sequence, _)| self.numbering.before(*sequence) > floor);
+        chunk.holes = lost.map(|(_, before)| chunk.until.min(*before)).collect();
+        chunk.holes.sort_unstable();
+        chunk.events.retain(|event| event.key.arrival() > floor);
+        let mut seen = HashSet::new();
+        let copies = chunk.events.extract_if(.., |event| !seen.insert((Arc::clone(&event.session), event.fingerprint)));
+        chunk.duplicates = copies.map(|event| event.key.arrival()).collect();
+        Ok(chunk)
+    }
+
+    /// Sorts the events of several sessions, and ends the window where it is full or one of them has ended.
+    fn merge_window(&mut self) {
+        let (StreamChunk { events, until, .. }, mut bytes) = (&mut self.chunk, 0);
+        events.sort_by_key(|event| event.key.arrival());
+        let last = events.iter().find(|event| {
+            bytes += event.bytes();
+            bytes >= self.bytes_max
+        });
+        *until = last.map_or(*until, |last| last.key.arrival().min(*until));
+        events.retain(|event| event.key.arrival() <= *until);
+    }
+
+    /// Reads the records of one session, or all. A session's next record is read too, because it links to the last.
+    async fn read_subject(&mut self, name: Option<&Arc<str>>) -> Result<(), String> {
+        let (context, numbering, after) = (self.context, self.numbering, self.request.key.1);
+        let (first, end) = (numbering.sequence_of(after + 1).max(1), numbering.sequence_of(self.chunk.until));
+        let newest = name.and_then(|name| Some(context.catalog().session(name)?.arrivals().1));
+        if newest.is_some_and(|newest| newest <= after) {
+            return Ok(());
+        }
+        let subject = name.map(|name| RecordTopic::session(name).subject(&context.settings.name));
+        // nats-server 2.9 finds no last record if that record was deleted, even though older ones remain.
+        let last = match &subject {
+            Some(subject) => context.stream.last_of(subject).await?.filter(|last| *last >= first),
+            None => Some(end),
+        };
+        let mut reader = context.stream.read(first, subject.unwrap_or_default()).await?;
+        let (mut events, mut bytes, mut seen, mut next) = (VecDeque::new(), 0, HashSet::new(), first);
+        let mut is_done = reader.is_empty() && (last.is_none() || self.has_expired(last).await?);
+        while !is_done {
+            let stored = reader.next().await?;
+            let (sequence, before) = (stored.sequence, numbering.before(stored.sequence));
+            is_done = sequence >= end || last.map_or(stored.pending == 0, |last| sequence >= last);
+            if sequence < next {
+                continue;
+            }
+            if name.is_none() && sequence > next {
+                self.missing.push((sequence - 1, before));
+            }
+            next = sequence + 1;
+            if let Ok(record) = ParsedRecord::parse(&stored.payload)
+                && seen.insert((record.instance, record.number))
+                && !context.catalog().is_repeat(sequence)
+            {
+                let lost = record.links().filter(|link| link.sequence >= first && !seen.contains(&link.id()));
+                self.missing.extend(lost.map(|link| (link.sequence, before)));
+                bytes += RECORD_BYTES + self.add_events(&record, sequence, name, &mut events);
+            }
+            if bytes > self.bytes_max && !self.is_part {
+                self.chunk.until = self.chunk.until.min(numbering.before(next) - 1);
+                break;
+            }
+            while let Some(dropped) = events.pop_front_if(|_| bytes > self.bytes_max) {
+                bytes -= dropped.bytes();
+                self.chunk.is_oversized = true;
+            }
+            tokio::task::consume_budget().await;
+        }
+        // No record links to a session's newest, but the catalog remembers it.
+        if let Some(newest) = newest.filter(|newest| is_done && next <= end.min(numbering.sequence_of(*newest))) {
+            self.missing.push((numbering.sequence_of(newest), newest));
+        }
+        self.chunk.events.extend(events);
+        Ok(())
+    }
+
+    async fn has_expired(&self, sequence: Option<u64>) -> Result<bool, String> {
+        Ok(Some(self.context.stream.first_sequence().await?) > sequence)
+    }
+
+    /// Adds a record's events that belong in the chunk. Returns their size in bytes.
+    fn add_events(
+        &mut self,
+        record: &ParsedRecord<'_>,
+        sequence: u64,
+        wanted: Option<&Arc<str>>,
+        events: &mut VecDeque<ChunkEvent>,
+    ) -> usize {
+        let (range, mut bytes) = (self.request.key.1 + 1..=self.chunk.until, 0);
+        for (arrival, line) in record.lines(self.numbering.0 + sequence).filter(|(arrival, _)| range.contains(arrival))
+        {
+            let Some(event) = line.event(self.parser) else { continue };
+            let Some(name) = event.session().filter(|name| wanted.is_none_or(|wanted| **wanted == **name)) else {
+                continue;
+            };
+            if events.is_empty() && event.scope() != Scope::Command {
+                self.chunk.agent = agent_hash(event.agent());
+            }
+            let previous = events.back().map(|previous| &previous.session).filter(|previous| ***previous == *name);
+            let loaded = ChunkEvent {
+                session: previous.map_or_else(|| name.into(), Arc::clone),
+                key: Key::new(event.position(), arrival),
+                position: event.position(),
+                fingerprint: event.fingerprint(),
+                outline: event.outline(),
+                raw: event.raw().into(),
+            };
+            bytes += loaded.bytes();
+            events.push_back(loaded);
+        }
+        bytes
+    }
+}

@@ -1,0 +1,157 @@
+//! The NATS stream as the archive of `relay/replay/`: serves the pages that the owners' memory lacks.
+//!
+//! NATS can find records only by sequence number and by session. The relay therefore keeps a `catalog` of the stream's
+//! sessions, which the feed fills, and `backfill` for the records before the feed. Events are loaded in chunks (`load`),
+//! which all readers share for a while (`cache`). `store` answers from both, or names the chunk that it needs.
+//!
+//! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache and the chunk that is being loaded.
+
+pub(super) mod backfill;
+mod cache;
+pub(super) mod catalog;
+mod chunk;
+mod load;
+mod session;
+mod store;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::{sleep, timeout};
+
+use super::ClusterContext;
+use crate::engine::service::CoreId;
+use crate::relay::event::Parser;
+use crate::relay::mail::cluster::{ClusterMail, StreamRead};
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::page::{Page, PageRequest};
+use crate::relay::mail::progress::PageSource;
+use crate::relay::replay::{ReadOutcome, read_archive};
+use cache::{CACHE_TIME, ChunkCache, PIN_TIME};
+use chunk::ChunkRequest;
+use store::{StreamNeed, StreamStore};
+
+/// The chunks that are loaded for one page. The client must then ask again, so a read ends soon after it has left.
+const LOADS_PER_PAGE: usize = 8;
+/// How long a page waits for the backfill before it is returned as it is.
+const BACKFILL_WAIT: Duration = Duration::from_millis(100);
+/// How often NATS is asked which records it has discarded.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A page request, with the owner that passed it on.
+pub(super) type PageJob = (CoreId, StreamRead);
+
+struct StreamArchive {
+    context: Arc<ClusterContext>,
+    parser: Parser,
+    cache: ChunkCache,
+}
+
+/// Answers `jobs` until the channel closes. Each connection has at most one job at a time.
+pub(super) async fn serve(context: Arc<ClusterContext>, mut jobs: UnboundedReceiver<PageJob>) {
+    let parser = Parser::lenient(context.shared.fingerprinter.clone());
+    let cache = ChunkCache::new(context.catalog().bytes_max());
+    let mut archive = StreamArchive { context, parser, cache };
+    let mut waiting: VecDeque<PageJob> = VecDeque::new();
+    loop {
+        if archive.cache.make_room(false)
+            && let Some(job) = waiting.pop_front()
+        {
+            if let Err((job, error)) = archive.answer(job).await {
+                tracing::warn!(
+                    "cannot read history from NATS, so the relay tells resuming consumers to reconnect: {error}"
+                );
+                for (_, read) in waiting.drain(..).chain([job]) {
+                    archive.context.post(read.reader, RelayNotice::PageFailed(read.request.requester));
+                }
+            }
+        } else {
+            match timeout(if waiting.is_empty() { CACHE_TIME } else { PIN_TIME }, jobs.recv()).await {
+                Ok(Some(job)) => waiting.extend(archive.attempt(job).map(|(job, _)| job)),
+                Ok(None) => return,
+                Err(_) => {}
+            }
+        }
+        for _ in 0..jobs.len() {
+            waiting.extend(jobs.try_recv().ok().and_then(|job| archive.attempt(job)).map(|(job, _)| job));
+            tokio::task::yield_now().await;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Keeps the catalog informed of the records that NATS discards.
+pub(super) async fn follow_expiry(context: Arc<ClusterContext>) {
+    loop {
+        sleep(EXPIRY_INTERVAL).await;
+        if context.stream.is_connected() {
+            let _reported_by_the_feed = load::check_expiry(&context).await;
+        }
+    }
+}
+
+impl StreamArchive {
+    /// Answers a job, and loads the chunks that it needs.
+    async fn answer(&mut self, mut job: PageJob) -> Result<(), (PageJob, String)> {
+        for loads in 0.. {
+            let Some((unfinished, request)) = self.attempt(job) else { return Ok(()) };
+            job = unfinished;
+            if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.make_room(true)) {
+                break;
+            }
+            match load::load(&self.context, &mut self.parser, &request).await {
+                Ok(chunk) => self.cache.insert(request.key, chunk),
+                Err(error) => return Err((job, error)),
+            }
+        }
+        send_unfinished(&self.context, job);
+        Ok(())
+    }
+
+    /// Answers a job without reading from NATS. Otherwise returns it, with the chunk that it needs next.
+    fn attempt(&mut self, (owner, read): PageJob) -> Option<(PageJob, ChunkRequest)> {
+        let (context, reader, cached) = (&self.context, read.reader, read.cached);
+        let catalog = context.catalog();
+        self.cache.follow(&catalog);
+        let store = StreamStore::new(&catalog, &self.cache, &read);
+        // A gap in the stream has changed the arrival numbers of a request that began before it.
+        let outcome = if catalog.numbering().sequence_of(read.request.progress.until) == 0 && catalog.gap() > 0 {
+            ReadOutcome::Reconnect(read.request.requester)
+        } else if store.awaits_backfill() {
+            ReadOutcome::Missed(read.request)
+        } else {
+            read_archive(&store, &context.shared, owner, &mut self.parser, read.request)
+        };
+        match (outcome, store.into_need()) {
+            (ReadOutcome::Page(page), _) => context.post(owner, RelayNotice::ArchivePage(reader, page)),
+            (ReadOutcome::Reconnect(requester), _) => context.post(reader, RelayNotice::PageFailed(requester)),
+            (ReadOutcome::Missed(request), StreamNeed::Chunk(chunk)) => {
+                return Some(((owner, StreamRead { reader, request, cached }), chunk));
+            }
+            (ReadOutcome::Missed(mut request), StreamNeed::Memory(source)) => {
+                request.progress.source = source;
+                context.post(owner, ClusterMail::Returned(reader, Box::new(request)));
+            }
+            (ReadOutcome::Missed(request), StreamNeed::Backfill) => {
+                let context = Arc::clone(context);
+                tokio::spawn(async move {
+                    sleep(BACKFILL_WAIT).await;
+                    send_unfinished(&context, (owner, StreamRead { reader, request, cached }));
+                });
+            }
+        }
+        None
+    }
+}
+
+/// Sends the items that a job has so far.
+fn send_unfinished(context: &ClusterContext, (owner, read): PageJob) {
+    let PageRequest { requester, mut progress, memory, .. } = read.request;
+    if read.cached.is_some() {
+        // The owner must describe its memory again.
+        progress.source = PageSource::Any;
+    }
+    context.post(owner, RelayNotice::ArchivePage(read.reader, Page::new(requester, Some(progress), memory)));
+}

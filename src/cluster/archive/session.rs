@@ -1,0 +1,385 @@
+//! What the catalog knows of one session, without its events.
+//!
+//! A session is divided into *parts* that can be loaded separately. Invariant: every event of a part both arrived and
+//! sorts after all events of the parts before it. A late event therefore joins the parts from its position on.
+//!
+//! The stream also holds the copies that publishers' retries leave. A recent one is recognized at once. Any other event
+//! at a position that the session has passed is *unverified*, until its part has been loaded.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::chunk::{ChunkEvent, StreamChunk};
+use crate::base::footprint;
+use crate::relay::buffer::{Marks, agent_hash};
+use crate::relay::event::{Event, Position, Scope};
+use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
+use crate::relay::mail::progress::Asked;
+use crate::relay::replay::store::{EventSelection, SessionFacts};
+
+/// An event is compared with this many of its session's latest.
+const RECENT_EVENTS: usize = 16;
+/// With more agents than this, a filter on `agent` must read the session.
+const AGENTS_MAX: usize = 4;
+/// A larger first or latest event is not kept.
+const END_BYTES_MAX: usize = 4 << 10;
+/// With this many irregular events, further jumps in `seq` are not noted. Their expiry can then cause a needless notice.
+const NOTED_JUMPS_MAX: usize = 64;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct SessionPart {
+    /// The arrival number after which the part begins, and its first position. The first part has 0 and `None`.
+    pub after: u64,
+    pub position: Option<Position>,
+    /// Includes the unverified events and those that have expired.
+    pub events: u64,
+    /// The arrival numbers of the first and the last unverified event.
+    pub unverified: Option<(u64, u64)>,
+}
+
+impl SessionPart {
+    fn joined(self, later: Self) -> Self {
+        let first = self.unverified.or(later.unverified).map(|(first, _)| first);
+        let last = later.unverified.or(self.unverified).map(|(_, last)| last);
+        Self { events: self.events + later.events, unverified: first.zip(last), ..self }
+    }
+}
+
+/// An event whose position does not show the session's highest before it. Only the first of similar ones is noted.
+#[derive(Debug, Clone, Copy)]
+struct IrregularEvent {
+    arrival: u64,
+    highest_before: Option<Position>,
+    is_sequenced: bool,
+}
+
+/// Recognizes the copies of a session's latest events.
+#[derive(Debug, Default)]
+struct RecentEvents {
+    fingerprints: [u64; RECENT_EVENTS],
+    count: usize,
+    /// The session's highest position half a cycle ago, and a bound on those of the events that were overwritten.
+    halfway: Option<Position>,
+    overwritten: Option<Position>,
+}
+
+impl RecentEvents {
+    fn add(&mut self, fingerprint: u64, highest: Option<Position>) {
+        self.fingerprints[self.count % RECENT_EVENTS] = fingerprint;
+        self.count += 1;
+        if self.count.is_multiple_of(RECENT_EVENTS / 2) {
+            self.overwritten = self.overwritten.max(std::mem::replace(&mut self.halfway, highest));
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CatalogSession {
+    name: Arc<str>,
+    /// Whether the stream can have no events of the session before `known_since`.
+    is_whole: bool,
+    known_since: u64,
+    /// The arrival number of the last event that is certainly not a duplicate, and that of the last event of any kind.
+    rank: u64,
+    last: u64,
+    /// The arrival numbers before and after the last pause in which all of the session's events expired.
+    pause: (u64, u64),
+    lowest: Option<Position>,
+    highest: Option<Position>,
+    is_disordered: bool,
+    /// The hash of the agent that began the session.
+    agent: u64,
+    agents: Vec<Box<str>>,
+    times: (i64, i64),
+    /// Never empty.
+    parts: Vec<SessionPart>,
+    last_part_bytes: usize,
+    recent: RecentEvents,
+    /// Both in order of arrival.
+    duplicates: Vec<u64>,
+    irregular: Vec<IrregularEvent>,
+    /// The first and the latest event by position. One that is not kept is empty.
+    ends: [Vec<u8>; 2],
+}
+
+/// Returns a position that no lower one exceeds.
+pub(super) fn preceding(Position { epoch, seq }: Position) -> Option<Position> {
+    seq.checked_sub(1).map(|seq| Position { epoch, seq }).or_else(|| Asked::before_epoch(epoch))
+}
+
+fn keep_end(end: &mut Vec<u8>, raw: &[u8]) {
+    end.clear();
+    if raw.len() <= END_BYTES_MAX {
+        end.extend_from_slice(raw);
+    }
+}
+
+impl CatalogSession {
+    /// Creates the entry for a session's first known event, which must be added next.
+    pub(super) fn new(name: Arc<str>, event: &Event<'_>, arrival: u64, is_whole: bool) -> Self {
+        // A command's `agent` names its sender, not the session's agent.
+        let agent = if event.scope() == Scope::Command { 0 } else { agent_hash(event.agent()) };
+        Self { name, is_whole, known_since: arrival, agent, times: (i64::MAX, i64::MIN), ..Self::default() }
+    }
+
+    /// Adds an event. Returns whether it is new and in order. The events up to the arrival number `floor` have expired.
+    pub(super) fn add(&mut self, event: &Event<'_>, arrival: u64, floor: u64, part_bytes: usize) -> bool {
+        let is_first = std::mem::replace(&mut self.last, arrival) <= floor;
+        if is_first {
+            self.pause = (self.rank, arrival);
+            (self.parts, self.last_part_bytes) = (vec![SessionPart::default()], 0);
+            self.recent = RecentEvents::default();
+            keep_end(&mut self.ends[0], event.raw());
+        }
+        let (position, fingerprint) = (event.position(), event.fingerprint() as u64);
+        let is_copy = self.recent.fingerprints.contains(&fingerprint);
+        if is_copy && self.pause.1 > floor {
+            self.duplicates.push(arrival);
+            return false;
+        }
+        let is_late = position.is_some() && position <= self.highest;
+        // A copy counts as new if the original has expired.
+        let is_unverified = is_copy || (is_late && position <= self.recent.overwritten);
+        self.note_if_irregular(position, arrival);
+        if is_late {
+            self.join_parts_above(position);
+        } else if position.is_some() && self.last_part_bytes >= part_bytes {
+            self.parts.push(SessionPart { after: arrival - 1, position, ..SessionPart::default() });
+            self.last_part_bytes = 0;
+            self.drop_expired(floor);
+        }
+        let unverified = is_unverified.then_some((arrival, arrival));
+        self.extend_last_part(SessionPart { events: 1, unverified, ..SessionPart::default() });
+        self.last_part_bytes += event.raw().len();
+        if !is_unverified {
+            self.rank = arrival;
+            self.is_disordered |= is_late;
+            self.update_ends(event, is_late && !is_first);
+        }
+        self.lowest = self.lowest.into_iter().chain(position).min();
+        self.highest = self.highest.max(position);
+        self.recent.add(fingerprint, self.highest);
+        let time_ms = event.time_ms();
+        self.times = (self.times.0.min(time_ms), self.times.1.max(time_ms));
+        self.add_agent(event.agent());
+        !is_late && !is_copy
+    }
+
+    fn update_ends(&mut self, event: &Event<'_>, is_late: bool) {
+        if !is_late || event.position() == self.highest {
+            keep_end(&mut self.ends[1], event.raw());
+        } else if self.pause.0 > 0 {
+            // The lowest and the highest position may have expired.
+            self.drop_ends();
+        } else if event.position() < self.lowest {
+            self.ends[0].clear();
+        }
+    }
+
+    fn note_if_irregular(&mut self, position: Option<Position>, arrival: u64) {
+        let (highest_before, is_sequenced) = (self.highest, position.is_some());
+        let is_irregular = match position.filter(|_| position > highest_before) {
+            Some(position) => preceding(position) != highest_before && self.irregular.len() < NOTED_JUMPS_MAX,
+            None => self
+                .irregular
+                .last()
+                .is_none_or(|last| (last.highest_before, last.is_sequenced) != (highest_before, is_sequenced)),
+        };
+        if is_irregular {
+            self.irregular.push(IrregularEvent { arrival, highest_before, is_sequenced });
+        }
+    }
+
+    fn add_agent(&mut self, agent: &str) {
+        if self.agents.len() <= AGENTS_MAX && self.agents.iter().all(|known| **known != *agent) {
+            self.agents.push(agent.into());
+        }
+    }
+
+    fn extend_last_part(&mut self, later: SessionPart) {
+        let last = self.parts.pop().unwrap_or_default();
+        self.parts.push(last.joined(later));
+    }
+
+    fn join_parts_above(&mut self, position: Option<Position>) {
+        while let Some(later) = self.parts.pop_if(|last| last.position > position) {
+            self.extend_last_part(later);
+        }
+    }
+
+    /// Frees what describes only expired events.
+    fn drop_expired(&mut self, floor: u64) {
+        self.parts.drain(..self.parts.len() - self.parts(floor).len());
+        (self.parts[0].after, self.parts[0].position) = (0, None);
+        self.duplicates.retain(|arrival| *arrival > floor);
+        // The last event without a position may be followed by a late one, and both still matter.
+        self.irregular.drain(..self.irregular.partition_point(|event| event.arrival <= floor).saturating_sub(2));
+    }
+
+    /// Appends the entry for the session's later events. Returns whether they all sort after the earlier ones.
+    pub(super) fn append(&mut self, mut later: Self) -> bool {
+        let overlaps = later.lowest.is_some() && later.lowest <= self.highest;
+        if overlaps {
+            self.join_parts_above(later.lowest);
+        }
+        let joined = later.parts.partition_point(|part| part.position <= self.highest);
+        later.parts.drain(..joined).for_each(|part| self.extend_last_part(part));
+        // An event without a position may be a copy too.
+        let may_repeat = overlaps || later.irregular.iter().any(|event| !event.is_sequenced);
+        if may_repeat {
+            let end = later.parts.first().map_or(later.last, |next| next.after);
+            self.extend_last_part(SessionPart { unverified: Some((later.known_since, end)), ..SessionPart::default() });
+            if let Some((first, _)) = self.parts.last_mut().and_then(|part| part.unverified.as_mut()) {
+                *first = later.known_since.min(*first);
+            }
+        }
+        if !may_repeat || !later.parts.is_empty() {
+            self.rank = later.rank;
+            self.ends[1] = std::mem::take(&mut later.ends[1]);
+        }
+        self.parts.append(&mut later.parts);
+        self.duplicates.append(&mut later.duplicates);
+        let start =
+            overlaps.then_some(IrregularEvent { arrival: later.known_since, highest_before: None, is_sequenced: true });
+        for event in start.into_iter().chain(later.irregular) {
+            self.irregular.push(IrregularEvent { highest_before: event.highest_before.max(self.highest), ..event });
+        }
+        self.recent = RecentEvents { overwritten: later.recent.overwritten.max(self.highest), ..later.recent };
+        (self.last, self.last_part_bytes) = (later.last, later.last_part_bytes);
+        self.lowest = self.lowest.into_iter().chain(later.lowest).min();
+        self.highest = self.highest.max(later.highest);
+        self.is_disordered |= later.is_disordered;
+        self.is_whole &= later.is_whole;
+        self.times = (self.times.0.min(later.times.0), self.times.1.max(later.times.1));
+        later.agents.iter().for_each(|agent| self.add_agent(agent));
+        !overlaps
+    }
+
+    /// Learns from a part that was loaded from the arrival number `after` on which events are duplicates.
+    pub(super) fn verify(&mut self, after: u64, chunk: &StreamChunk) {
+        for part in self.parts.iter_mut().filter(|part| part.after >= after) {
+            let Some((first, last)) = part.unverified.filter(|(first, _)| *first <= chunk.until) else { continue };
+            part.unverified = (last > chunk.until).then_some((chunk.until + 1, last));
+            let is_in_range = |arrival: &u64| (first..=last).contains(arrival);
+            let known = self.duplicates.len();
+            self.duplicates.extend(chunk.duplicates.iter().copied().filter(is_in_range));
+            self.duplicates.sort_unstable();
+            self.duplicates.dedup();
+            part.events = part.events.saturating_sub((self.duplicates.len() - known) as u64);
+            if let Some(newest) = chunk.events.iter().map(|event| event.key.arrival()).filter(is_in_range).max() {
+                self.rank = self.rank.max(newest);
+                self.is_disordered |= !chunk.events.is_sorted_by_key(|event| event.key.arrival());
+                self.ends = Default::default();
+            }
+        }
+    }
+
+    /// Records that the stream may have earlier events of the session.
+    pub(super) fn doubt_beginning(&mut self) {
+        self.is_whole = false;
+    }
+
+    pub(super) fn drop_ends(&mut self) {
+        self.ends = Default::default();
+    }
+
+    pub(super) fn name(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.is_whole
+    }
+
+    pub(super) fn rank(&self) -> u64 {
+        self.rank
+    }
+
+    /// Returns the arrival numbers of the first and the last known event.
+    pub(super) fn arrivals(&self) -> (u64, u64) {
+        (self.known_since, self.last)
+    }
+
+    /// Returns the parts that have not expired whole, or else the last.
+    pub(super) fn parts(&self, floor: u64) -> &[SessionPart] {
+        &self.parts[self.parts.partition_point(|part| part.after <= floor) - 1..]
+    }
+
+    /// Returns whether events that `parts` counts have expired.
+    pub(super) fn is_trimmed(&self, floor: u64) -> bool {
+        self.pause.1 <= floor
+    }
+
+    pub(super) fn is_disordered(&self) -> bool {
+        self.is_disordered
+    }
+
+    /// Returns whether no event was late or a duplicate.
+    pub(super) fn is_regular(&self) -> bool {
+        !self.is_disordered && self.duplicates.is_empty() && self.parts.iter().all(|part| part.unverified.is_none())
+    }
+
+    pub(super) fn is_duplicate(&self, arrival: u64) -> bool {
+        self.duplicates.binary_search(&arrival).is_ok()
+    }
+
+    pub(super) fn ends(&self) -> &[Vec<u8>; 2] {
+        &self.ends
+    }
+
+    /// Returns the session's highest position before an event, or a bound on it.
+    pub(super) fn highest_before(&self, event: &ChunkEvent) -> Option<Position> {
+        let arrival = event.key.arrival();
+        let noted = self.irregular[..self.irregular.partition_point(|noted| noted.arrival <= arrival)].last();
+        let implied = event.position.filter(|_| noted.is_none_or(|noted| noted.arrival < arrival)).and_then(preceding);
+        implied.max(noted.and_then(|noted| noted.highest_before))
+    }
+
+    /// Returns the session's facts. They are exact if the first retained part is given, or if no event has expired.
+    pub(super) fn facts(&self, floor: u64, first_part: Option<&StreamChunk>) -> SessionFacts {
+        let lost = if self.is_trimmed(floor) { self.rank.min(floor) } else { self.pause.0 };
+        let removed = (lost > 0).then(|| {
+            let oldest = first_part.and_then(|part| part.events.iter().min_by_key(|event| event.key.arrival()));
+            let highest = oldest.map_or(self.highest, |oldest| self.highest_before(oldest));
+            let mut expired = self.irregular.iter().take_while(|event| event.arrival <= floor);
+            (highest, expired.all(|event| event.is_sequenced || event.highest_before < highest))
+        });
+        let marks = Marks::of_stored(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost);
+        let earliest = match first_part {
+            Some(part) => part.earliest().or(marks.earliest_to_come()),
+            None if self.last <= floor => marks.earliest_to_come(),
+            None => self.lowest.filter(|_| lost == 0),
+        };
+        SessionFacts { marks, earliest, known_since: self.known_since, rank: self.rank, has_uncertain_end: false }
+    }
+
+    /// Returns which of the session's events match, as far as their agents and times show.
+    pub(super) fn matches(&self, selection: &EventSelection<'_>) -> GroupMatch {
+        let session = Some(&*self.name);
+        let of_agent =
+            |agent| selection.filter.matches_group(KnownAttributes { session, agent, ..KnownAttributes::default() });
+        if !self.is_whole {
+            return of_agent(None).min(GroupMatch::Unknown);
+        }
+        let others = (self.agents.len() > AGENTS_MAX).then_some(None);
+        let agents = self.agents.iter().map(|agent| Some(&**agent)).chain(others).map(of_agent);
+        let by_agent = agents.reduce(|one, other| if one == other { one } else { GroupMatch::Unknown });
+        by_agent.unwrap_or(GroupMatch::Unknown).min(self.matches_times(&selection.times))
+    }
+
+    fn matches_times(&self, times: &RangeInclusive<i64>) -> GroupMatch {
+        match self.times {
+            (first, last) if times.contains(&first) && times.contains(&last) => GroupMatch::All,
+            (first, last) if last < *times.start() || first > *times.end() => GroupMatch::None,
+            _ => GroupMatch::Unknown,
+        }
+    }
+
+    /// Returns the bytes of the entry without its first and latest event, and the bytes of those two.
+    pub(super) fn bytes(&self) -> (usize, usize) {
+        let lists = size_of_val(&self.parts[..]) + size_of_val(&self.duplicates[..]) + size_of_val(&self.irregular[..]);
+        let agents: usize = self.agents.iter().map(|agent| footprint::text(agent.len())).sum();
+        let own = size_of::<Self>() + footprint::text(self.name.len()) + 2 * lists + agents;
+        (own, self.ends.iter().map(Vec::capacity).sum())
+    }
+}

@@ -1,0 +1,409 @@
+//! The catalog and the loaded chunks as an [`EventStore`]. A miss records what must happen before the read can go on.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use super::cache::{CachedChunk, ChunkCache};
+use super::catalog::StreamCatalog;
+use super::chunk::{ChunkKind, ChunkRequest, StreamChunk};
+use super::session::{CatalogSession, SessionPart, preceding};
+use crate::relay::buffer::{Key, Marks, Stored};
+use crate::relay::cursor::UncheckedTag;
+use crate::relay::filter::partial::GroupMatch;
+use crate::relay::mail::cluster::StreamRead;
+use crate::relay::mail::page::CachedSession;
+use crate::relay::mail::progress::PageSource;
+use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
+use crate::relay::replay::store::{
+    ArrivalVisitor, EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, MatchSummary, SessionBatch,
+    SessionFacts, SessionNeed, StoreMiss, StoreResult, WalkStep,
+};
+
+/// If a cursor's filter names at most this many sessions, only their subjects are read.
+const SUBJECTS_MAX: usize = 32;
+/// The catalog entries that a search examines for one page.
+const SEARCHED_SESSIONS_MAX: usize = 2048;
+/// The parts of a session that the catalog cannot divide.
+const UNDIVIDED: &[SessionPart] = &[SessionPart { after: 0, position: None, events: 0, unverified: None }];
+
+pub(super) enum StreamNeed {
+    Chunk(ChunkRequest),
+    /// The owner must continue, with this source.
+    Memory(PageSource),
+    Backfill,
+}
+
+pub(super) struct StreamStore<'a> {
+    catalog: &'a StreamCatalog,
+    cache: &'a ChunkCache,
+    /// The request's last arrival number.
+    until: u64,
+    unchecked: Option<UncheckedTag>,
+    /// The session for which the owner passed the request on, and what its memory has of that.
+    requested: Option<Arc<str>>,
+    cached: Option<CachedSession>,
+    need: Cell<StreamNeed>,
+}
+
+impl<'a> StreamStore<'a> {
+    pub(super) fn new(catalog: &'a StreamCatalog, cache: &'a ChunkCache, read: &StreamRead) -> Self {
+        let progress = &read.request.progress;
+        Self {
+            catalog,
+            cache,
+            until: progress.until.min(catalog.until()),
+            unchecked: progress.joint.as_ref().and_then(|range| range.unchecked),
+            requested: progress.requested_session().cloned(),
+            cached: read.cached,
+            need: Cell::new(StreamNeed::Backfill),
+        }
+    }
+
+    /// Returns whether the request's cursor cannot be checked yet.
+    pub(super) fn awaits_backfill(&self) -> bool {
+        self.unchecked.is_some() && !self.catalog.is_complete()
+    }
+
+    pub(super) fn into_need(self) -> StreamNeed {
+        self.need.into_inner()
+    }
+
+    fn miss<T>(&self, need: StreamNeed) -> StoreResult<T> {
+        self.need.set(need);
+        Err(StoreMiss)
+    }
+
+    /// Returns a session's entry if that describes all of its events in the stream.
+    fn indexed(&self, name: &str) -> Option<&'a CatalogSession> {
+        let catalog = self.catalog;
+        catalog.session(name).filter(|session| {
+            let is_after_gap = session.arrivals().0.max(catalog.floor() + 1) >= catalog.gap();
+            catalog.is_complete() && session.is_whole() && is_after_gap
+        })
+    }
+
+    /// Returns the parts of a session that may have events.
+    fn parts(&self, name: &str) -> &'a [SessionPart] {
+        let (catalog, floor) = (self.catalog, self.catalog.floor());
+        match catalog.session(name) {
+            None if catalog.is_complete() && !catalog.has_unlisted() => &[],
+            Some(session) if session.arrivals().1 <= floor => &[],
+            _ => self.indexed(name).map_or(UNDIVIDED, |session| session.parts(floor)),
+        }
+    }
+
+    fn part(&self, name: &str, parts: &[SessionPart], index: usize) -> StoreResult<&'a CachedChunk> {
+        let request = part_request(name, parts, index);
+        let newest = self.catalog.session(name).map(|session| session.arrivals().1);
+        match self.cache.part(&request.key, request.until.or(newest).unwrap_or(u64::MAX).min(self.until)) {
+            Some(part) if part.chunk.is_oversized && !self.catalog.is_complete() => self.miss(StreamNeed::Backfill),
+            Some(part) => Ok(part),
+            None => self.miss(StreamNeed::Chunk(request)),
+        }
+    }
+
+    /// Makes sure that the catalog knows which of a session's events in `(after, until]` are duplicates.
+    fn verify(&self, session: &CatalogSession, after: u64, until: u64) -> StoreResult<()> {
+        let (parts, after) = (session.parts(after.max(self.catalog.floor())), after.max(self.catalog.floor()));
+        let mut begun = parts.iter().take_while(|part| part.after < until && self.catalog.is_complete());
+        match begun.position(|part| part.unverified.is_some_and(|(first, last)| first <= until && last > after)) {
+            Some(index) => self.miss(StreamNeed::Chunk(part_request(session.name(), parts, index))),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes sure that the catalog has the exact rank and size of every wanted session.
+    fn prepare_search(&self, selection: &EventSelection<'_>) -> StoreResult<()> {
+        if !self.catalog.is_complete() {
+            return self.miss(StreamNeed::Backfill);
+        }
+        let mut wanted = self.catalog.unverified().filter(|session| is_wanted(session, selection));
+        wanted.try_for_each(|session| self.verify(session, 0, self.until))
+    }
+
+    /// Returns whether the session's events from before memory's first cannot matter to the read.
+    fn confirms(&self, name: &str, cached: &CachedSession, need: SessionNeed) -> bool {
+        let Some(session) = self.indexed(name).filter(|_| cached.needs_confirmation) else { return false };
+        let reaches_back =
+            matches!(need, SessionNeed::Events(from) if cached.earliest.is_some() && cached.earliest <= from);
+        let has_all = session.arrivals().0 >= cached.arrivals.0 && !self.began_earlier(&cached.marks);
+        has_all || (reaches_back && session.is_regular())
+    }
+
+    /// Returns whether a session's lowest known position suggests that its beginning expired before this relay saw it.
+    fn began_earlier(&self, marks: &Marks) -> bool {
+        self.catalog.horizon().forgotten > 0 && marks.lowest_admitted().is_some_and(|lowest| lowest.seq > 1)
+    }
+
+    /// Returns a session's facts, given its first part.
+    fn loaded_facts(&self, name: &str, part: &StreamChunk) -> Option<SessionFacts> {
+        let known = self.catalog.session(name).map(|session| session.facts(self.catalog.floor(), Some(part)));
+        if part.events.is_empty() && known.is_none() || self.indexed(name).is_some() && !part.is_cut() {
+            return known;
+        }
+        let known = known.unwrap_or_default();
+        let highest = part.events.last().and_then(|last| last.key.placement()).max(known.marks.highest_admitted());
+        let has_lost = part.is_cut() || known.marks.has_evicted();
+        let removed = has_lost.then(|| (part.earliest().map_or(highest, preceding), true));
+        let agent = if part.agent == 0 { known.marks.agent() } else { part.agent };
+        let lost = part.holes.last().copied().unwrap_or(0).max(known.marks.evicted_arrival());
+        let marks = Marks::of_stored(part.earliest().or(highest), highest, removed, agent).with_evicted_arrival(lost);
+        let earliest = part.earliest().or(marks.earliest_to_come());
+        Some(SessionFacts { marks, earliest, has_uncertain_end: part.has_uncertain_end, ..known })
+    }
+
+    /// Returns the facts that a read of a session's events needs.
+    fn exact_facts(&self, name: &str) -> StoreResult<Option<SessionFacts>> {
+        let parts = self.parts(name);
+        let known = self.catalog.session(name).map(|session| session.facts(self.catalog.floor(), None));
+        if parts.is_empty() || (parts.len() > 1 && known.is_some_and(|known| !known.marks.has_evicted())) {
+            return Ok(known);
+        }
+        let part = &self.part(name, parts, 0)?.chunk;
+        // Memory may have what NATS has lost. But a redelivered old event there can also hide a gap after it.
+        let reaches_further = |cached: CachedSession| {
+            part.earliest().is_none_or(|own| cached.earliest < Some(own) && !cached.marks.is_exhausted(own))
+        };
+        if part.is_cut() && parts.len() == 1 && self.cached.is_some_and(reaches_further) {
+            return self.miss(StreamNeed::Memory(PageSource::Memory));
+        }
+        Ok(self.loaded_facts(name, part))
+    }
+}
+
+fn part_request(name: &str, parts: &[SessionPart], index: usize) -> ChunkRequest {
+    ChunkRequest {
+        key: (ChunkKind::Part(name.into()), parts[index].after),
+        until: parts.get(index + 1).map(|next| next.after),
+    }
+}
+
+fn is_wanted(session: &CatalogSession, selection: &EventSelection<'_>) -> bool {
+    let has_begun = |until| session.arrivals().0 <= until || !session.is_whole();
+    selection.until_of(session.name()).is_some_and(has_begun) && session.matches(selection) != GroupMatch::None
+}
+
+/// Visits the events of a part that are in `range`. `cut` stands for the part's lost beginning.
+fn visit_part(
+    part: &StreamChunk,
+    cut: Option<Key>,
+    (range, until): (KeyRange, u64),
+    visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
+) -> bool {
+    let (cut, events) = match range {
+        KeyRange::After(key) => {
+            (cut.filter(|_| cut > key), &part.events[part.events.partition_point(|event| Some(event.key) <= key)..])
+        }
+        KeyRange::Before(key) => {
+            let is_before = |own: &Key| key.is_none_or(|key| *own < key);
+            (cut.filter(is_before), &part.events[..part.events.partition_point(|event| is_before(&event.key))])
+        }
+    };
+    let events =
+        events.iter().filter(|event| event.key.arrival() <= until).map(|event| KeyedItem::Event(event.stored()));
+    let mut items = cut.map(KeyedItem::Damaged).into_iter().chain(events);
+    match range {
+        KeyRange::After(_) => items.all(visit),
+        KeyRange::Before(_) => items.rev().all(visit),
+    }
+}
+
+impl EventStore for StreamStore<'_> {
+    fn horizon(&self) -> LossHorizon {
+        let horizon = self.catalog.horizon();
+        let is_invalid = self.unchecked.is_some_and(|tag| !self.catalog.is_valid_tag(tag));
+        LossHorizon { unattributed: if is_invalid { self.until } else { horizon.unattributed }, ..horizon }
+    }
+
+    fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {
+        Ok(self.catalog.session(name).map(|session| session.facts(self.catalog.floor(), None)))
+    }
+
+    fn open(&self, name: &str, need: SessionNeed) -> StoreResult<Option<SessionFacts>> {
+        if self.requested.as_ref().is_some_and(|requested| **requested != *name) {
+            return self.miss(StreamNeed::Memory(PageSource::Any));
+        }
+        if let Some(cached) = self.cached.filter(|cached| self.confirms(name, cached, need)) {
+            return self.miss(StreamNeed::Memory(PageSource::Confirmed(cached.arrivals.1)));
+        }
+        match (need, self.catalog.session(name)) {
+            (SessionNeed::Rank, None) if !self.catalog.is_complete() => self.miss(StreamNeed::Backfill),
+            (SessionNeed::Rank, session) => {
+                session.map_or(Ok(()), |session| self.verify(session, session.rank(), self.until))?;
+                self.session(name)
+            }
+            (SessionNeed::HighestPosition, _) if self.indexed(name).is_some() => self.session(name),
+            (SessionNeed::HighestPosition | SessionNeed::Events(_), _) => {
+                Ok(self.exact_facts(name)?.map(|mut facts| {
+                    let marks = facts.marks;
+                    if !marks.has_evicted() && self.began_earlier(&marks) {
+                        let removed = Some((marks.lowest_admitted().and_then(preceding), true));
+                        facts.marks =
+                            Marks::of_stored(marks.lowest_admitted(), marks.highest_admitted(), removed, marks.agent());
+                    }
+                    facts
+                }))
+            }
+        }
+    }
+
+    fn losses(&self, after: u64, visit: &mut dyn FnMut(&str, &SessionFacts) -> bool) -> StoreResult<()> {
+        let floor = self.catalog.floor();
+        let mut lossy = self.catalog.ranked(after + 1..).filter(|(_, session)| session.arrivals().0 <= floor);
+        let _visited_all = lossy.all(|(_, session)| visit(session.name(), &session.facts(floor, None)));
+        Ok(())
+    }
+
+    fn by_position(
+        &self,
+        name: &str,
+        range: KeyRange,
+        selection: &EventSelection<'_>,
+        visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
+    ) -> StoreResult<bool> {
+        let (Some(until), parts @ [_, later @ ..]) = (selection.until_of(name), self.parts(name)) else {
+            return Ok(true);
+        };
+        let last = later.partition_point(|part| part.after < until);
+        let start = |part: &SessionPart| Key::new(part.position, 0);
+        let indexes: &mut dyn Iterator<Item = usize> = match range {
+            KeyRange::After(key) => &mut (later.partition_point(|part| Some(start(part)) <= key)..=last),
+            KeyRange::Before(key) => {
+                &mut (0..=later[..last].partition_point(|part| key.is_none_or(|key| start(part) < key))).rev()
+            }
+        };
+        for index in indexes {
+            let CachedChunk { chunk, is_half_read, .. } = self.part(name, parts, index)?;
+            // The facts of an undivided session already show that its beginning is cut off.
+            let cut = (chunk.is_cut() && parts.len() > 1).then(|| {
+                let next = chunk.earliest().or(parts.get(index + 1).and_then(|next| next.position));
+                let highest = || self.catalog.session(name)?.facts(0, None).marks.highest_admitted();
+                let key = Key::new(next.map_or_else(highest, preceding), chunk.until);
+                chunk.events.first().map_or(key, |first| key.min(first.key.with_arrival(first.key.arrival() - 1)))
+            });
+            is_half_read.set(!visit_part(chunk, cut, (range, until), visit));
+            // Passing the boundary lets the read continue without this part.
+            let boundary = match range {
+                KeyRange::After(_) => later[..last].get(index),
+                KeyRange::Before(_) => later[..index].last(),
+            };
+            if is_half_read.get() || boundary.is_some_and(|part| !visit(KeyedItem::Skipped(start(part), 0))) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn by_arrival(
+        &self,
+        after: u64,
+        selection: &EventSelection<'_>,
+        _: &mut ArrivalMerge,
+        visitor: &mut dyn ArrivalVisitor,
+    ) -> StoreResult<()> {
+        let after = after.max(self.catalog.floor());
+        if after >= self.until {
+            visitor.advance(selection.until(), 0);
+            return Ok(());
+        }
+        let names = selection.named(SUBJECTS_MAX).map(|names| names.into_iter().cloned().collect());
+        let key = (ChunkKind::Window(names), after);
+        let CachedChunk { chunk, is_half_read, .. } = match self.cache.window(&key) {
+            Ok(window) => window,
+            Err(until) => return self.miss(StreamNeed::Chunk(ChunkRequest { key, until })),
+        };
+        if let Some(hole) = chunk.holes.last().filter(|hole| **hole > after) {
+            visitor.loss(None, *hole);
+        }
+        is_half_read.set(true);
+        let ahead = &chunk.events[chunk.events.partition_point(|event| event.key.arrival() <= after)..];
+        for event in ahead.iter().take_while(|event| event.key.arrival() <= self.until) {
+            let arrival = event.key.arrival();
+            if selection.until_of(&event.session) >= Some(arrival) {
+                let session = self.catalog.session(&event.session);
+                session.map_or(Ok(()), |session| self.verify(session, arrival - 1, arrival))?;
+                if session.is_none_or(|session| !session.is_duplicate(arrival)) {
+                    let placement = event.position.or_else(|| session?.highest_before(event));
+                    visitor.item(&event.session, KeyedItem::Event(Stored { placement, ..event.stored() }));
+                }
+            }
+            if !visitor.advance(arrival, 1) {
+                return Ok(());
+            }
+        }
+        is_half_read.set(false);
+        visitor.advance(chunk.until, 0);
+        Ok(())
+    }
+
+    fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
+        if let Some(names) = selection.named(SUBJECTS_MAX) {
+            return Ok(names.iter().all(|name| self.indexed(name).is_some_and(CatalogSession::is_regular)));
+        }
+        self.prepare_search(selection)?;
+        let mut sessions = self.catalog.ranked(self.catalog.floor() + 1..);
+        // A walk would leave out the sessions that the catalog has dropped, which is worse than the wrong order.
+        Ok(self.catalog.has_unlisted()
+            || !sessions.any(|(_, session)| session.is_disordered() && is_wanted(session, selection)))
+    }
+
+    fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
+        if walk.rank == 0 {
+            self.prepare_search(selection)?;
+        }
+        for (count, (slot, session)) in self.catalog.ranked(walk.rank.max(self.catalog.floor()) + 1..).enumerate() {
+            walk.rank = session.rank();
+            if walk.visited.insert(slot) && is_wanted(session, selection) {
+                return Ok(WalkStep::Session((session.rank(), Arc::clone(session.name()))));
+            }
+            if count == SEARCHED_SESSIONS_MAX {
+                return Ok(WalkStep::Paused);
+            }
+        }
+        Ok(WalkStep::End)
+    }
+
+    fn newest(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
+        self.prepare_search(selection)?;
+        let retained =
+            self.catalog.ranked(..before).rev().take_while(|(_, session)| session.rank() > self.catalog.floor());
+        let mut batch = SessionBatch::default();
+        for (examined, (_, session)) in retained.enumerate() {
+            if batch.sessions.len() == count || examined == SEARCHED_SESSIONS_MAX {
+                batch.next = Some(session.rank() + 1);
+                break;
+            }
+            batch.sessions.extend(is_wanted(session, selection).then(|| (session.rank(), Arc::clone(session.name()))));
+        }
+        Ok(batch)
+    }
+
+    fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
+        let session = self.indexed(name).filter(|session| session.matches(selection) == GroupMatch::All);
+        let (Some(session), Some(until), all @ [_, later @ ..]) = (session, selection.until_of(name), self.parts(name))
+        else {
+            return Ok(None);
+        };
+        let (last, [first, latest]) = (later.partition_point(|part| part.after < until), session.ends().clone());
+        let is_trimmed = session.is_trimmed(self.catalog.floor());
+        let needs_first = is_trimmed || first.is_empty();
+        let needs_last = session.arrivals().1 > until || latest.is_empty();
+        let mut summary = MatchSummary { count: 0, first, latest };
+        for (index, part) in all[..=last].iter().enumerate() {
+            if !(index == 0 && needs_first || index == last && needs_last) {
+                summary.count += part.events;
+                continue;
+            }
+            let events = self.part(name, all, index)?.chunk.events.iter().filter(|event| event.key.arrival() <= until);
+            let Some((first, latest)) = events.clone().next().zip(events.clone().next_back()) else { return Ok(None) };
+            summary.count += events.count() as u64;
+            if index == 0 {
+                summary.first = first.raw.to_vec();
+            }
+            if index == last {
+                summary.latest = latest.raw.to_vec();
+            }
+        }
+        Ok(Some(summary))
+    }
+}

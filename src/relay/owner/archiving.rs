@@ -1,0 +1,150 @@
+//! The owner's side of `AEP_HISTORY`: events are stored before they are buffered, and memory is a cache of the disk.
+//!
+//! A batch goes to the history thread when it reaches the owner, and joins the owner's queue when it comes back with
+//! its arrival numbers. No consumer therefore sees an event that a crash could lose. Other inputs overtake the waiting
+//! batches, unless a WebSocket's messages must stay in order.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::Owner;
+use crate::engine::service::CoreId;
+use crate::relay::cursor::CursorTimeline;
+use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest};
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::{OwnedBatch, OwnerInput, Receipt, RelayMailQueue};
+use crate::relay::shared::owner_status::OwnerProgress;
+
+/// An entry in the queue in front of the owner's own.
+#[derive(Debug)]
+enum HeldInput {
+    /// A batch or an erasure that the history thread has not answered.
+    Sent { from: CoreId, bytes: usize, keeps_order: bool },
+    /// An input that must not overtake an earlier entry.
+    Waiting(CoreId, OwnerInput),
+}
+
+/// One owner's inputs that wait for the disk.
+#[derive(Debug)]
+pub(super) struct OwnerArchive {
+    link: ArchiveLink,
+    /// The first entry is never `Waiting`.
+    held: VecDeque<HeldInput>,
+    /// The entries of `held` that later inputs must not overtake.
+    ordered: usize,
+    /// The batches that were sent to the thread and have not begun to be buffered.
+    unbuffered: usize,
+}
+
+impl OwnerArchive {
+    pub(super) fn is_idle(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// Returns the highest arrival number that is certainly below those of all batches still to be buffered.
+    pub(super) fn level(&self) -> u64 {
+        if self.unbuffered == 0 { self.link.status.committed() } else { 0 }
+    }
+
+    pub(super) fn disordered(&self) -> u64 {
+        self.link.status.disordered()
+    }
+
+    pub(super) fn on_begin(&mut self) {
+        self.unbuffered -= 1;
+    }
+
+    pub(super) fn send(&self, owner: CoreId, request: ArchiveRequest) {
+        // The thread outlives the cores, or its panic stops the relay.
+        let _stopping = self.link.requests.send((owner, request));
+    }
+
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        let bytes = |held: &HeldInput| match held {
+            HeldInput::Sent { bytes, .. } => *bytes,
+            HeldInput::Waiting(_, input) => input.weight(),
+        };
+        self.held.iter().map(bytes).sum()
+    }
+}
+
+impl Owner {
+    /// Makes the owner continue the stored history. Memory has none of its events yet.
+    pub(in crate::relay) fn attach_archive(&mut self, link: ArchiveLink, timeline: Arc<CursorTimeline>) {
+        let arrival = link.status.committed();
+        (self.arrival, self.timeline) = (arrival, timeline);
+        self.directory.forget_until(arrival);
+        self.shared.status(self.core).publish(OwnerProgress { arrival, newest_event: arrival });
+        self.archive = Some(Box::new(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 }));
+    }
+
+    pub(in crate::relay) fn has_archive(&self) -> bool {
+        self.archive.is_some()
+    }
+
+    /// Sends an input to the history thread, holds it back, or queues it.
+    #[inline(never)]
+    pub(super) fn push_to_archive(&mut self, from: CoreId, input: OwnerInput) {
+        let Some(archive) = &mut self.archive else { return };
+        let (from, input) = match input {
+            // The command is stored now, so that it precedes the agent's reply.
+            OwnerInput::HandedOver { token, taken: true } => {
+                let Some((from, batch)) = self.commands.handed_over(&mut RelayMailQueue::new(), token, true) else {
+                    return;
+                };
+                (from, OwnerInput::Events(Box::new(batch)))
+            }
+            input => (from, input),
+        };
+        let bytes = input.weight();
+        self.waiting_bytes += bytes;
+        let (keeps_order, request) = match input {
+            OwnerInput::Events(batch) => {
+                archive.unbuffered += 1;
+                (!matches!(batch.acknowledge, Some(Receipt::Post(_))), ArchiveRequest::Write(batch))
+            }
+            OwnerInput::Erase(erasure) => (false, ArchiveRequest::Erase(erasure)),
+            OwnerInput::ReadPage(_) | OwnerInput::ReportArrival | OwnerInput::Expire(_) => {
+                return self.inputs.push_back((from, input));
+            }
+            _ if archive.ordered == 0 => return self.inputs.push_back((from, input)),
+            _ => {
+                archive.ordered += 1;
+                return archive.held.push_back(HeldInput::Waiting(from, input));
+            }
+        };
+        archive.ordered += usize::from(keeps_order);
+        archive.held.push_back(HeldInput::Sent { from, bytes, keeps_order });
+        archive.send(self.core, request);
+    }
+
+    /// Queues the answer to the oldest request that was sent to the history thread, and the inputs that waited for it.
+    pub(in crate::relay) fn on_archived(&mut self, answer: OwnerInput) {
+        let Some(archive) = &mut self.archive else { return };
+        let Some(HeldInput::Sent { from, bytes, keeps_order }) = archive.held.pop_front() else {
+            return debug_assert!(false, "the history thread answered a request that was not sent");
+        };
+        archive.ordered -= usize::from(keeps_order);
+        self.waiting_bytes = self.waiting_bytes - bytes + answer.weight();
+        self.inputs.push_back((from, answer));
+        while let Some(HeldInput::Waiting(from, input)) =
+            archive.held.pop_front_if(|held| matches!(held, HeldInput::Waiting(..)))
+        {
+            archive.ordered -= 1;
+            self.inputs.push_back((from, input));
+        }
+    }
+
+    /// Drops the events of a batch that could not be stored, and tells the publisher's core before acknowledging it.
+    #[cold]
+    pub(super) fn drop_unstored(&mut self, sent: &mut RelayMailQueue, from: CoreId, owned: &OwnedBatch) {
+        // The publisher's core has already begun and ended these claims.
+        for (index, event) in owned.batch.events().enumerate() {
+            self.commands.claim(from, &owned.claims, index, &event);
+        }
+        sent.extend(owned.acknowledge.map(|receipt| (from, RelayNotice::Unstored(receipt).into())));
+        let OwnedBatch { acknowledge, routed, .. } = *owned;
+        self.begin(from, Box::new(OwnedBatch { acknowledge, routed, ..OwnedBatch::default() }));
+    }
+}

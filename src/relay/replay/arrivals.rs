@@ -1,0 +1,189 @@
+//! Reads a round of events in order of arrival, so that each of them can advance a consumer's cursor.
+//!
+//! Invariant: a gap notice precedes every [`PageItem::Covered`] that passes the lost event.
+
+use super::gap::{ArrivalCheck, ReadFloor};
+use super::store::{ArrivalVisitor, EventSelection, KeyedItem, SessionFacts, SessionNeed, StoreMiss, StoreResult};
+use super::writer::ReplayPageWriter;
+use super::{PageReader, PhaseStep, StoreRole};
+use crate::relay::mail::page::PageItem;
+use crate::relay::mail::progress::{ArrivalRound, GapNotices, JointRange};
+use crate::relay::mail::walk::MergeStage;
+
+impl PageReader<'_> {
+    /// Returns whether `cursor=start` must read session by session, because it sends each sorted by position.
+    pub(super) fn needs_sorting(self, selection: &EventSelection<'_>, round: &ArrivalRound) -> StoreResult<bool> {
+        let is_needed = round.is_start && round.merge.stage == MergeStage::New && !self.store.is_in_order(selection)?;
+        if is_needed && self.role == StoreRole::Cache { Err(StoreMiss) } else { Ok(is_needed) }
+    }
+
+    pub(super) fn read_round(
+        self,
+        writer: &mut ReplayPageWriter<'_>,
+        selection: &EventSelection<'_>,
+        round: &mut ArrivalRound,
+        joint: Option<&JointRange>,
+    ) -> StoreResult<PhaseStep> {
+        let (after, until) = (round.after, selection.until());
+        if after >= until {
+            return Ok(PhaseStep::Finished);
+        }
+        round.has_begun = true;
+        let (point, mut merge) = (round.point.clone(), std::mem::take(&mut round.merge));
+        let by_owner = joint.map(|range| &range.after);
+        let floor = ReadFloor { owners: selection.owners, lowest: after, by_owner, point: point.as_deref() };
+        let mut visitor = RoundVisitor { reader: self, writer, round, floor, until, uncovered: None, end: None };
+        visitor.check_losses(selection)?;
+        if visitor.end.is_none() {
+            self.store.by_arrival(after, selection, &mut merge, &mut visitor)?;
+        }
+        let RoundVisitor { end, uncovered, .. } = visitor;
+        if let Some(end) = end {
+            return end;
+        }
+        if round.after >= until {
+            return Ok(PhaseStep::Finished);
+        }
+        round.merge = merge;
+        if writer.notices() == GapNotices::ForCursor && round.after > after && uncovered.is_none() {
+            writer.push(PageItem::Covered(round.after));
+        }
+        Ok(PhaseStep::EndPage)
+    }
+}
+
+struct RoundVisitor<'a, 'w> {
+    reader: PageReader<'a>,
+    writer: &'a mut ReplayPageWriter<'w>,
+    round: &'a mut ArrivalRound,
+    floor: ReadFloor<'a>,
+    until: u64,
+    /// The arrival number of the last event written, until a [`PageItem::Covered`] has followed it.
+    uncovered: Option<u64>,
+    /// Set once this store must not continue.
+    end: Option<StoreResult<PhaseStep>>,
+}
+
+impl RoundVisitor<'_, '_> {
+    /// Handles the losses that a scan cannot find. Memory's scan finds those of known sessions, a page at a time.
+    fn check_losses(&mut self, selection: &EventSelection<'_>) -> StoreResult<()> {
+        let PageReader { store, role, .. } = self.reader;
+        let (check, horizon) = (ArrivalCheck { store, selection, floor: self.floor }, store.horizon());
+        let notices = self.writer.notices();
+        if role == StoreRole::Cache {
+            return check.unknown_loss()?.map_or(Ok(()), |_| Err(StoreMiss));
+        }
+        if self.round.is_start || notices == GapNotices::None {
+            self.round.excused = horizon.forgotten.max(horizon.unattributed);
+            self.round.checked = horizon.removed;
+            return Ok(());
+        }
+        if let Some(arrival) = check.unknown_loss()?.filter(|arrival| *arrival > self.round.excused) {
+            self.report(None, arrival);
+        }
+        if role == StoreRole::Archive && horizon.removed > self.round.checked.max(self.round.after) {
+            if notices == GapNotices::BySession {
+                self.report_each_session(&check, horizon.removed)?;
+            } else {
+                check.known_losses(&mut |_, facts| {
+                    self.report(None, facts.marks.evicted_arrival());
+                    self.round.reported < horizon.removed
+                })?;
+            }
+            self.round.checked = horizon.removed;
+        }
+        Ok(())
+    }
+
+    /// Reports the sessions from which the archive has removed unread events. Each must be opened for the position at
+    /// which it continues, so this can take several attempts.
+    fn report_each_session(&mut self, check: &ArrivalCheck<'_>, removed: u64) -> StoreResult<()> {
+        let (began_at, reached) = self.round.checking.unwrap_or((removed, 0));
+        let mut sessions = Vec::new();
+        check.known_losses(&mut |name, facts| {
+            let is_reported = facts.rank < reached && facts.known_since <= began_at;
+            if !is_reported && check.selection.filter.admits_session(name) {
+                sessions.push((facts.rank, name.to_owned()));
+            }
+            true
+        })?;
+        sessions.sort_unstable();
+        for (rank, name) in sessions {
+            let facts = check.store.open(&name, SessionNeed::Events(None))?;
+            self.report(facts.as_ref().map(|facts| (&*name, facts)), rank);
+            self.round.checking = Some((removed, rank + 1));
+        }
+        self.round.checking = None;
+        Ok(())
+    }
+
+    /// Tells the consumer that it has missed events up to `arrival`.
+    fn report(&mut self, session: Option<(&str, &SessionFacts)>, arrival: u64) {
+        if self.writer.notices() == GapNotices::ForCursor {
+            if arrival > self.round.reported {
+                self.round.reported = arrival.max(self.until).max(self.reader.newest);
+                self.writer.notice(None);
+            }
+            return;
+        }
+        match session {
+            Some((name, facts)) => {
+                self.writer.session(name, Some(facts));
+                self.writer.notice(facts.earliest);
+            }
+            // This kind of notice must name a session.
+            None => self.end = Some(Ok(PhaseStep::Reconnect)),
+        }
+    }
+}
+
+impl ArrivalVisitor for RoundVisitor<'_, '_> {
+    fn item(&mut self, session: &str, item: KeyedItem<'_>) {
+        if self.end.is_some() || item.key().arrival() <= self.floor.of(session) {
+            return self.writer.charge_skipped(1);
+        }
+        if !self.writer.is_in_session(session) {
+            // The consumer's core needs the facts only for notices that name a session.
+            let needs_facts = self.writer.notices() == GapNotices::BySession;
+            match if needs_facts { self.reader.store.session(session) } else { Ok(None) } {
+                Ok(facts) => self.writer.session(session, facts.as_ref()),
+                Err(miss) => return self.end = Some(Err(miss)),
+            }
+        }
+        match item {
+            KeyedItem::Event(event) => {
+                if self.writer.event(&event) {
+                    self.uncovered = Some(event.arrival);
+                }
+            }
+            KeyedItem::Skipped(_, events) => self.writer.charge_skipped(events),
+            KeyedItem::Damaged(key) => self.writer.damaged(key),
+        }
+    }
+
+    fn loss(&mut self, session: Option<(&str, &SessionFacts)>, arrival: u64) {
+        let after = session.map_or(self.floor.lowest, |(name, _)| self.floor.of(name));
+        match self.reader.role {
+            _ if arrival.min(self.until) <= after => {}
+            StoreRole::Cache => self.end = Some(Err(StoreMiss)),
+            StoreRole::Only if self.round.is_start || self.writer.notices() == GapNotices::None => {}
+            StoreRole::Only | StoreRole::Archive => self.report(session, arrival),
+        }
+    }
+
+    fn advance(&mut self, arrival: u64, skipped: usize) -> bool {
+        if self.end.is_some() {
+            return false;
+        }
+        let arrival = arrival.min(self.until);
+        self.round.is_start &= arrival <= self.round.after;
+        self.round.after = self.round.after.max(arrival);
+        if let Some(written) = self.uncovered.take_if(|written| *written <= arrival)
+            && self.writer.notices() == GapNotices::ForCursor
+        {
+            self.writer.push(PageItem::Covered(written));
+        }
+        self.writer.charge_skipped(skipped);
+        !self.writer.is_full()
+    }
+}

@@ -1,0 +1,131 @@
+//! The gap rule, for every store: a consumer is told if a session that it watches has lost an event beyond the point
+//! that it has reached, or if the store remembers too little to rule that out.
+//!
+//! That point is a position ([`at_position`], [`is_overtaken`]) or an arrival number ([`ArrivalCheck`]).
+
+use std::sync::Arc;
+
+use super::store::{EventSelection, EventStore, LossHorizon, SessionFacts, StoreResult};
+use super::visibility::may_know;
+use crate::protocol::owners::{CoreNumbers, Owners};
+use crate::relay::buffer::Key;
+use crate::relay::cursor::ResumePoint;
+use crate::relay::event::{Attribute, Capture, Position};
+use crate::relay::filter::Filter;
+use crate::relay::mail::progress::SessionProgress;
+
+/// Returns whether a consumer that last saw `seen` may have missed an event of the session.
+pub(super) fn at_position(facts: Option<&SessionFacts>, horizon: LossHorizon, seen: Position) -> bool {
+    let highest = facts.and_then(|facts| facts.marks.highest_admitted());
+    // The session may have gone on before it was forgotten, and may have begun again at a lower position since.
+    let may_be_forgotten = highest < Some(seen) && horizon.forgotten.max(horizon.unattributed) > 0;
+    may_be_forgotten || facts.is_some_and(|facts| facts.marks.is_exhausted(seen))
+}
+
+pub(super) fn loss_stamp(facts: &SessionFacts) -> u64 {
+    facts.marks.evictions().wrapping_add(facts.marks.evicted_arrival())
+}
+
+/// Returns whether a session that is being read from the position `from` has lost an unread event since the last page.
+pub(super) fn is_overtaken(facts: Option<&SessionFacts>, from: Option<Position>, at: SessionProgress) -> bool {
+    let Some(facts @ SessionFacts { marks, .. }) = facts else { return true };
+    let has_lost_unread = match (from, at.last) {
+        (Some(from), last) => marks.evicted_after(from, last),
+        (None, last) => last.is_some_and(|last| marks.has_evicted_above(last)),
+    };
+    let reached = at.last.and_then(Key::placement);
+    (has_lost_unread && loss_stamp(facts) != at.loss_stamp) || reached.is_some_and(|at| marks.begins_after(at))
+}
+
+/// The arrival numbers up to which a consumer has read each session.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReadFloor<'a> {
+    pub(super) owners: &'a Owners,
+    /// A lower bound for all sessions.
+    pub(super) lowest: u64,
+    pub(super) by_owner: Option<&'a CoreNumbers>,
+    pub(super) point: Option<&'a ResumePoint>,
+}
+
+impl ReadFloor<'_> {
+    pub(super) fn of(&self, session: &str) -> u64 {
+        if self.by_owner.is_none() && self.point.is_none() {
+            return self.lowest;
+        }
+        let owner = self.owners.owner_of(session);
+        let of_owner = self.by_owner.and_then(|numbers| numbers.get(owner));
+        let of_cursor = self.point.map(|point| point.after(owner, session));
+        of_owner.max(of_cursor).unwrap_or(0).max(self.lowest)
+    }
+}
+
+/// Finds the losses above a consumer's arrival numbers.
+pub(super) struct ArrivalCheck<'a> {
+    pub(super) store: &'a dyn EventStore,
+    pub(super) selection: &'a EventSelection<'a>,
+    pub(super) floor: ReadFloor<'a>,
+}
+
+type NamedFacts<'a> = Vec<(&'a Arc<str>, Option<SessionFacts>)>;
+
+impl<'a> ArrivalCheck<'a> {
+    /// Returns the watched sessions if they are named. Returns `None` if the filter names one that the token may not
+    /// know of: a gap notice must not depend on that name, or it would confirm a guess.
+    fn named(&self) -> StoreResult<Option<NamedFacts<'a>>> {
+        let Some(names) = self.selection.named(usize::MAX) else { return Ok(None) };
+        let (filter, mut named) = (self.selection.filter, Vec::with_capacity(names.len()));
+        for name in names {
+            let facts = self.store.session(name)?;
+            let agent = facts.map_or(0, |facts| facts.marks.agent());
+            if filter.texts(Attribute::Session).is_some() && !may_know(filter, name, agent) {
+                return Ok(None);
+            }
+            named.push((name, facts));
+        }
+        Ok(Some(named))
+    }
+
+    /// Returns the highest arrival number that the consumer may have missed in a session that the store cannot name.
+    pub(super) fn unknown_loss(&self) -> StoreResult<Option<u64>> {
+        let LossHorizon { forgotten, unattributed, .. } = self.store.horizon();
+        let highest = forgotten.max(unattributed);
+        if highest <= self.floor.lowest {
+            return Ok(None);
+        }
+        let is_in_doubt = |(name, facts): &(&Arc<str>, Option<SessionFacts>)| {
+            let after = self.floor.of(name);
+            unattributed > after || (forgotten > after && facts.is_none_or(|facts| facts.known_since > after))
+        };
+        Ok(self.named()?.is_none_or(|named| named.iter().any(is_in_doubt)).then_some(highest))
+    }
+
+    /// Visits the sessions that have lost an event which the consumer has not read, until `visit` returns false.
+    pub(super) fn known_losses(&self, visit: &mut dyn FnMut(&str, &SessionFacts) -> bool) -> StoreResult<()> {
+        let has_lost = |name: &str, facts: &SessionFacts| facts.marks.evicted_arrival() > self.floor.of(name);
+        if let Some(named) = self.named()? {
+            let known = named.iter().filter_map(|(name, facts)| Some((name, facts.as_ref()?)));
+            let _visited_all =
+                known.filter(|(name, facts)| has_lost(name, facts)).all(|(name, facts)| visit(name, facts));
+            return Ok(());
+        }
+        let mut granted = Filter::everything();
+        if let Some(grants) = self.selection.filter.grants() {
+            grants.restrict(&mut granted, &mut Capture::Full);
+        }
+        let granted = EventSelection { filter: &granted, ..self.selection.clone() };
+        self.store.losses(self.floor.lowest, &mut |name, facts| {
+            !has_lost(name, facts) || granted.until_of(name).is_none() || visit(name, facts)
+        })
+    }
+
+    pub(super) fn has_any_loss(&self) -> StoreResult<bool> {
+        let mut has_loss = self.unknown_loss()?.is_some();
+        if !has_loss {
+            self.known_losses(&mut |_, _| {
+                has_loss = true;
+                false
+            })?;
+        }
+        Ok(has_loss)
+    }
+}

@@ -1,0 +1,206 @@
+//! Answers `GET /history` from a store: lists sessions, or reads one session's events from the newest back.
+//!
+//! Each call examines a limited number of bytes and leaves its progress in the query.
+
+use std::sync::Arc;
+
+use super::store::{
+    ANY_TIME, EventSelection, EventStore, KeyRange, KeyedItem, MatchSummary, SessionBatch, SessionNeed, StoreResult,
+};
+use super::visibility::{excludes_type, may_know, reveals};
+use super::writer::ReplayPageWriter;
+use crate::relay::buffer::Marks;
+use crate::relay::capture::{self, Lowered};
+use crate::relay::event::Capture;
+use crate::relay::filter::Filter;
+use crate::relay::mail::history::{
+    EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary,
+};
+use crate::wire::json::ObjectWriter;
+
+/// The most sessions that a listing takes from the store at a time.
+const QUEUE_SESSIONS: usize = if cfg!(test) { 3 } else { 256 };
+/// The cost of looking up a session, in skipped events.
+const SESSION_COST: usize = 16;
+
+/// Continues a query until it is finished or has done the work of one page.
+pub(super) fn read(
+    store: &dyn EventStore,
+    work: &mut ReplayPageWriter<'_>,
+    selection: EventSelection<'_>,
+    query: &mut HistoryQuery,
+) -> StoreResult<()> {
+    let selection = &EventSelection { times: query.times.clone(), ..selection };
+    let HistoryQuery { ceiling, limit, bytes_max, .. } = *query;
+    let mut reading = HistoryReading { store, work, selection, ceiling, limit, bytes_max, found: &mut query.found };
+    reading.found.is_finished = match &mut query.target {
+        HistoryTarget::Nothing => true,
+        HistoryTarget::Sessions(listing) => reading.sessions(listing)?,
+        HistoryTarget::Events(listing) => reading.events(listing)?,
+    };
+    Ok(())
+}
+
+struct HistoryReading<'a, 'w> {
+    store: &'a dyn EventStore,
+    /// Counts the work. The results go to `found` instead of the page.
+    work: &'a mut ReplayPageWriter<'w>,
+    selection: &'a EventSelection<'a>,
+    ceiling: Capture,
+    limit: usize,
+    bytes_max: usize,
+    found: &'a mut HistoryItems,
+}
+
+impl HistoryReading<'_, '_> {
+    /// Returns an event's text if the event belongs in the response.
+    fn matching<'e>(&mut self, item: KeyedItem<'e>) -> Option<&'e [u8]> {
+        self.work.charge_skipped(if let KeyedItem::Skipped(_, events) = item { events } else { 2 });
+        self.found.has_damage |= matches!(item, KeyedItem::Damaged(_));
+        let EventSelection { filter, times, .. } = self.selection;
+        let KeyedItem::Event(stored) = item else { return None };
+        if excludes_type(filter, &stored) {
+            return None;
+        }
+        self.work.charge(stored.raw.len());
+        let event = self.work.parser().parse(stored.raw).ok()?;
+        (filter.matches(&event) && times.contains(&event.time_ms())).then_some(stored.raw)
+    }
+
+    /// Returns a matching event without the content that the client must not receive.
+    fn render(&mut self, raw: &[u8]) -> Vec<u8> {
+        self.work.charge(raw.len());
+        let Ok(event) = self.work.parser().parse(raw) else { return b"null".to_vec() };
+        let mut lowered = Vec::new();
+        match capture::lower(&event, self.selection.filter.ceiling(&event, self.ceiling), &mut lowered) {
+            Lowered::Unchanged => raw.to_vec(),
+            Lowered::Rewritten(_) => lowered,
+        }
+    }
+
+    /// Adds an item if it fits in the page. Returns whether it did.
+    fn add(&mut self, rank: u64, item: Vec<u8>) -> bool {
+        self.found.has_more = !self.found.items.is_empty() && self.found.bytes + item.len() > self.bytes_max;
+        if !self.found.has_more {
+            self.found.bytes += item.len();
+            self.found.items.push((rank, item));
+        }
+        !self.found.has_more
+    }
+
+    /// Continues a list of sessions. Returns whether it is finished.
+    fn sessions(&mut self, listing: &mut SessionListing) -> StoreResult<bool> {
+        // A search can take a page's worth of time, so there is at most one in a call.
+        if let (true, Some(before)) = (listing.queue.is_empty(), listing.before) {
+            let count = QUEUE_SESSIONS.min(self.limit.max(16) + 1);
+            SessionBatch { sessions: listing.queue, next: listing.before } =
+                self.store.newest(before, count, self.selection)?;
+            listing.queue.reverse();
+        }
+        while let Some((rank, name)) = listing.queue.last() {
+            if self.found.items.len() >= self.limit {
+                self.found.has_more = true;
+                return Ok(true);
+            }
+            if self.work.is_full() || !self.summarize(name, &mut listing.summary)? {
+                return Ok(false);
+            }
+            let summary = std::mem::take(&mut listing.summary);
+            if summary.count > 0 {
+                let mut entry = ObjectWriter::with_capacity(summary.first.len() + summary.latest.len() + 128);
+                entry.string("session", name);
+                entry.number("events", summary.count);
+                entry.raw("first", &self.render(&summary.first));
+                entry.raw("latest", &self.render(&summary.latest));
+                if !self.add(*rank, entry.finish()) {
+                    return Ok(true);
+                }
+            }
+            listing.queue.pop();
+        }
+        Ok(listing.before.is_none())
+    }
+
+    /// Continues counting a session's matching events. Returns whether all have been examined.
+    fn summarize(&mut self, name: &str, summary: &mut SessionSummary) -> StoreResult<bool> {
+        let (store, selection) = (self.store, self.selection);
+        self.work.charge_skipped(SESSION_COST);
+        let known = match summary.after {
+            None => store.summary(name, selection)?,
+            // The session may have been erased since the last page.
+            Some(_) => store.session(name)?.is_none().then(MatchSummary::default),
+        };
+        if let Some(MatchSummary { count, first, latest }) = known {
+            *summary = SessionSummary { after: None, count, first, latest };
+            return Ok(true);
+        }
+        store.by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
+            if let Some(raw) = self.matching(item) {
+                if summary.count == 0 {
+                    summary.first = raw.to_vec();
+                }
+                summary.count += 1;
+                raw.clone_into(&mut summary.latest);
+            }
+            summary.after = Some(item.key());
+            !self.work.is_full()
+        })
+    }
+
+    /// Continues a page of one session's events. Returns whether it is finished.
+    fn events(&mut self, listing: &mut EventListing) -> StoreResult<bool> {
+        let (store, selection, name) = (self.store, self.selection, Arc::clone(&listing.session));
+        let need = if self.limit == 0 { SessionNeed::HighestPosition } else { SessionNeed::Events(None) };
+        let Some(marks) = store.open(&name, need)?.map(|facts| facts.marks) else { return Ok(true) };
+        if self.limit > 0 {
+            let is_at_start = store.by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
+                self.found.has_more = self.found.items.len() >= self.limit;
+                if self.found.has_more || self.work.is_full() {
+                    return false;
+                }
+                if let Some(raw) = self.matching(item) {
+                    let rendered = self.render(raw);
+                    if !self.add(0, rendered) {
+                        return false;
+                    }
+                    listing.oldest_item = Some(item.key());
+                }
+                listing.before = Some(item.key());
+                true
+            })?;
+            if !is_at_start && !self.found.has_more {
+                return Ok(false);
+            }
+        }
+        if !self.found.items.is_empty() || self.may_describe(listing, &marks)? {
+            listing.last = marks.highest_admitted();
+            listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted();
+        } else {
+            // The notice would confirm that the session exists.
+            self.found.has_damage = false;
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the client may know that a session exists, although no event of it is in the page.
+    fn may_describe(&mut self, listing: &EventListing, marks: &Marks) -> StoreResult<bool> {
+        let (filter, publish) = (self.selection.filter, listing.publish.as_ref());
+        let mut is_allowed = may_know(filter, &listing.session, marks.agent())
+            || publish.is_some_and(|grants| reveals(grants, &listing.session, marks.agent()));
+        if !is_allowed {
+            let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*self.selection };
+            self.store.by_position(&listing.session, KeyRange::Before(None), &all, &mut |item| {
+                let KeyedItem::Event(stored) = item else { return true };
+                let mut grants = filter.grants().into_iter().chain(publish);
+                is_allowed = stored.position.is_some()
+                    && self
+                        .work
+                        .parser()
+                        .parse(stored.raw)
+                        .is_ok_and(|event| grants.any(|grants| grants.allows(&event)));
+                stored.position.is_none()
+            })?;
+        }
+        Ok(is_allowed)
+    }
+}

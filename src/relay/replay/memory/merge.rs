@@ -1,0 +1,154 @@
+//! Reads memory in order of arrival, for which it has no index.
+//!
+//! A merge first lists the next event of each session that has changed, and then takes the earliest again and again. Its
+//! cost therefore depends on what a consumer has missed, and not on what is buffered.
+
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use super::{MemoryStore, facts_of};
+use crate::relay::buffer::{ScanOrder, SessionBuffer};
+use crate::relay::directory::{Kept, SessionId};
+use crate::relay::event::Attribute;
+use crate::relay::mail::walk::{ArrivalMerge, MergeStage, NextEvent, PendingEvents};
+use crate::relay::replay::store::{ArrivalVisitor, EventSelection, KeyedItem};
+
+/// If more sessions than this have changed, a merge walks over all sessions instead of sorting the changed ones.
+const CHANGED_SESSIONS_MAX: usize = if cfg!(test) { 3 } else { 256 };
+/// Maximum sessions in one merge. If more have events to send, the merge ends earlier and another follows.
+pub(super) const MERGED_SESSIONS_MAX: usize = if cfg!(test) { 4 } else { 2048 };
+/// The cost of finding a session's next event, in skipped events.
+const LOOKUP_COST: usize = 4;
+
+type KeptSessions<'a> = Box<dyn Iterator<Item = (&'a str, Kept<'a>)> + 'a>;
+
+fn is_from(from: Bound<&str>, name: &str) -> bool {
+    RangeBounds::<str>::contains(&(from, Bound::Unbounded), name)
+}
+
+impl MemoryStore<'_> {
+    /// Returns, in name order, at least the sessions that have or had an event with an arrival number above `after`.
+    pub(super) fn changed<'a>(&'a self, after: u64, from: Bound<&'a str>) -> KeptSessions<'a> {
+        let Some(mut names) = self.directory.changed_since(after, CHANGED_SESSIONS_MAX) else {
+            return Box::new(self.directory.kept(from).map(|(name, kept)| (&**name, kept)));
+        };
+        names.retain(|name| is_from(from, name));
+        names.sort_unstable();
+        Box::new(names.into_iter().filter_map(|name| Some((name, self.directory.find_kept(name)?))))
+    }
+
+    /// Returns at least the changed sessions that the filter admits. One that lists sessions costs a lookup for each.
+    pub(super) fn candidates<'a>(
+        &'a self,
+        selection: &EventSelection<'a>,
+        after: u64,
+        from: Bound<&'a str>,
+    ) -> KeptSessions<'a> {
+        let Some(names) = selection.filter.texts(Attribute::Session) else { return self.changed(after, from) };
+        let ahead = &names[names.partition_point(|name| !is_from(from, name))..];
+        Box::new(ahead.iter().filter_map(|name| Some((&**name, self.directory.find_kept(name)?))))
+    }
+
+    /// Runs merges until the visitor stops or the selection's last event has been visited.
+    pub(super) fn merge_sessions(
+        &self,
+        mut after: u64,
+        selection: &EventSelection<'_>,
+        merge: &mut ArrivalMerge,
+        visitor: &mut dyn ArrivalVisitor,
+    ) {
+        let until = selection.until();
+        while after < until && self.list(after, selection, merge, visitor) {
+            let Some(end) = self.take_earliest(until, &mut merge.pending, visitor) else { return };
+            (after, *merge) = (end, ArrivalMerge::default());
+            if !visitor.advance(end, 0) {
+                return;
+            }
+        }
+    }
+
+    /// Continues listing each session's next event, and reports evictions. Returns whether the list is complete.
+    fn list(
+        &self,
+        after: u64,
+        selection: &EventSelection<'_>,
+        ArrivalMerge { stage, pending }: &mut ArrivalMerge,
+        visitor: &mut dyn ArrivalVisitor,
+    ) -> bool {
+        let begun = std::mem::replace(stage, MergeStage::Merging);
+        let from = match &begun {
+            MergeStage::New => Bound::Unbounded,
+            MergeStage::Listing(done) => Bound::Excluded(&**done),
+            MergeStage::Merging => return true,
+        };
+        for (name, kept) in self.candidates(selection, after, from) {
+            let mut cost = 1;
+            if selection.filter.admits_session(name) {
+                self.report_evictions(name, &kept, after, visitor);
+                if let Kept::Held(session, buffer) = kept
+                    && buffer.last_arrival() > after
+                {
+                    cost += LOOKUP_COST;
+                    self.queue_next(session, buffer, (after, selection.until()), pending);
+                }
+            }
+            if pending.len() > MERGED_SESSIONS_MAX {
+                pending.shorten(MERGED_SESSIONS_MAX / 2);
+            }
+            if !visitor.advance(after, cost) {
+                *stage = MergeStage::Listing(Arc::from(name));
+                return false;
+            }
+        }
+        true
+    }
+
+    fn report_evictions(&self, name: &str, kept: &Kept<'_>, after: u64, visitor: &mut dyn ArrivalVisitor) {
+        let evicted = kept.marks().evicted_arrival();
+        if evicted > after {
+            visitor.loss(Some((name, &facts_of(self.directory, kept))), evicted);
+        }
+    }
+
+    fn queue_next(&self, session: SessionId, buffer: &SessionBuffer, range: (u64, u64), pending: &mut PendingEvents) {
+        let (after, until) = range;
+        if let Some(arrival) = buffer.next_arrival(after, self.replaces_live).filter(|next| *next <= pending.end(until))
+        {
+            pending.push(NextEvent { arrival, session: session.parts() });
+        }
+    }
+
+    /// Visits the listed sessions' events. Returns the arrival number at which the merge has ended, if it has.
+    fn take_earliest(&self, until: u64, pending: &mut PendingEvents, visitor: &mut dyn ArrivalVisitor) -> Option<u64> {
+        while let Some(NextEvent { arrival: first, session }) = pending.pop() {
+            let session = SessionId::from_parts(session);
+            let Some((name, buffer)) = self.directory.find_held(session) else {
+                if self.replaces_live {
+                    // A new list finds the session's name in its tombstone.
+                    return Some(first - 1);
+                }
+                visitor.loss(None, pending.end(until));
+                continue;
+            };
+            self.report_evictions(name, &Kept::Held(session, buffer), first - 1, visitor);
+            let other = pending.next_arrival().unwrap_or(u64::MAX);
+            let order = ScanOrder::ArrivedBetween {
+                after: first - 1,
+                until: other.min(pending.end(until)),
+                with_duplicates: self.replaces_live,
+            };
+            let (mut last, mut cost) = (first, LOOKUP_COST);
+            let has_room = self.directory.scan(session, order, &mut |event| {
+                last = event.arrival;
+                visitor.item(name, KeyedItem::Event(event));
+                // Restored sessions that had different owners can share an arrival number, which then covers them all.
+                visitor.advance(last.min(other - 1), std::mem::take(&mut cost))
+            });
+            self.queue_next(session, buffer, (last, until), pending);
+            if !has_room && pending.next_arrival().is_some() {
+                return None;
+            }
+        }
+        Some(pending.end(until))
+    }
+}

@@ -1,0 +1,139 @@
+//! Chooses the store for each page. With an archive, memory is a cache: it serves only what it certainly has in full.
+
+use std::cell::Cell;
+
+use super::gap::{ArrivalCheck, ReadFloor};
+use super::memory::{MemoryStore, facts_of};
+use super::store::{ANY_TIME, EventSelection, ReadScope, SessionNeed};
+use super::{PageReader, ReadOutcome, StoreRole};
+use crate::engine::service::CoreId;
+use crate::relay::buffer::SessionBuffer;
+use crate::relay::cursor::{GapReason, ResumePoint};
+use crate::relay::directory::{Directory, Kept};
+use crate::relay::event::{Parser, Position};
+use crate::relay::filter::Filter;
+use crate::relay::mail::page::{CachedSession, PageItem, PageRequest};
+use crate::relay::mail::progress::{GapNotices, PageSource};
+use crate::relay::shared::Shared;
+
+/// Whether memory has what a read needs of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CacheState {
+    Complete,
+    /// Its marks show no loss, but it may have had the session before and forgotten it.
+    Unconfirmed,
+    Incomplete,
+}
+
+/// One owner's view of the stores.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PageRouter<'a> {
+    pub(crate) shared: &'a Shared,
+    pub(crate) owner: CoreId,
+    pub(crate) directory: &'a Directory,
+    /// The owner's newest arrival number.
+    pub(crate) newest: u64,
+    /// The arrival number of the archive's last event that came out of order. `None` without an archive.
+    pub(crate) archive_disorder: Option<u64>,
+}
+
+impl PageRouter<'_> {
+    /// Reads a page from memory. If the outcome is [`ReadOutcome::Missed`], the archive must continue it. The second
+    /// value then describes what memory has of the requested session.
+    pub(crate) fn read(self, parser: &mut Parser, request: PageRequest) -> (ReadOutcome, Option<CachedSession>) {
+        let progress = &request.progress;
+        let (source, is_joint) = (progress.source, progress.joint.is_some());
+        let role = match source {
+            _ if self.archive_disorder.is_none() => StoreRole::Only,
+            PageSource::Memory if is_joint => StoreRole::Only,
+            _ if is_joint || source == PageSource::Archive => return (ReadOutcome::Missed(request), None),
+            _ => StoreRole::Cache,
+        };
+        // The source applies only to the first session of the page.
+        let (source, cached) = (Cell::new(source), Cell::new(None));
+        let may_serve = |name: &str, need| {
+            let source = source.replace(PageSource::Any);
+            if role == StoreRole::Only || source == PageSource::Memory {
+                return true;
+            }
+            let state = self.cache_state(name, need, source);
+            if state != CacheState::Complete {
+                cached.set(self.describe(name, state));
+            }
+            state == CacheState::Complete
+        };
+        let replaces_live = progress.notices != GapNotices::ForCursor;
+        let store = MemoryStore { directory: self.directory, replaces_live, may_serve: &may_serve };
+        let Self { shared, owner, newest, .. } = self;
+        let mut outcome = PageReader { store: &store, role, shared, owner, newest }.read(parser, request);
+        if let ReadOutcome::Missed(request) = &mut outcome {
+            request.progress.source = PageSource::Archive;
+        }
+        (outcome, cached.get())
+    }
+
+    fn cache_state(self, name: &str, need: SessionNeed, source: PageSource) -> CacheState {
+        let remembers_all = self.directory.forgotten_arrival() == 0;
+        let Some(kept) = self.directory.find_kept(name) else {
+            return if remembers_all { CacheState::Complete } else { CacheState::Incomplete };
+        };
+        let marks = kept.marks();
+        let (from, has_lost) = match need {
+            SessionNeed::Events(Some(from)) => (Some(from), marks.evicted_after(from, None)),
+            SessionNeed::Events(None) | SessionNeed::Rank => (None, marks.has_evicted()),
+            SessionNeed::HighestPosition => (marks.highest_admitted(), matches!(kept, Kept::Gone(_))),
+        };
+        // Only the archive knows whether a position beyond the session's end may be one of a forgotten session.
+        if has_lost || (!remembers_all && from > marks.highest_admitted()) {
+            return CacheState::Incomplete;
+        }
+        let is_confirmed =
+            matches!(source, PageSource::Confirmed(at) if facts_of(self.directory, &kept).known_since <= at);
+        let reaches_back =
+            || matches!((&kept, from), (Kept::Held(_, buffer), Some(from)) if self.reaches(buffer, from));
+        if remembers_all || is_confirmed || reaches_back() { CacheState::Complete } else { CacheState::Unconfirmed }
+    }
+
+    /// Returns whether a buffer has an event at or below `from`, and no earlier event can sort after that one.
+    fn reaches(self, buffer: &SessionBuffer, from: Position) -> bool {
+        let Some((low, high)) = buffer.earliest().zip(buffer.highest()) else { return false };
+        // A clustered relay that has just started cannot recognize a redelivered event, except by the jump after it.
+        let first = if low.epoch == high.epoch { low.seq } else { 1 };
+        let has_jump = from < high && high.seq.saturating_sub(first) >= buffer.len() as u64;
+        low <= from && !has_jump && buffer.first_arrival() > self.archive_disorder
+    }
+
+    fn describe(self, name: &str, state: CacheState) -> Option<CachedSession> {
+        let kept @ Kept::Held(_, buffer) = self.directory.find_kept(name)? else { return None };
+        Some(CachedSession {
+            marks: *buffer.marks(),
+            earliest: buffer.earliest(),
+            arrivals: (facts_of(self.directory, &kept).known_since, buffer.last_arrival()),
+            needs_confirmation: state == CacheState::Unconfirmed,
+        })
+    }
+
+    /// Checks the cursor of a new subscription, so that a gap notice can precede its replay. Returns `None` if memory
+    /// has everything that the consumer has missed.
+    pub(crate) fn check_cursor(self, filter: &Filter, point: &ResumePoint) -> Option<PageItem> {
+        let (directory, owners) = (self.directory, &self.shared.owners);
+        let (lowest, highest) = point.range(self.owner);
+        if highest > self.newest {
+            return Some(PageItem::Gap(GapReason::UnknownCursor));
+        }
+        if directory.newest_arrival() <= lowest {
+            return Some(PageItem::Covered(self.newest));
+        }
+        let store = MemoryStore { directory, replaces_live: false, may_serve: &|_, _| true };
+        let selection =
+            EventSelection { filter, owners, scope: ReadScope::Owner(self.owner, self.newest), times: ANY_TIME };
+        let floor = ReadFloor { owners, lowest, by_owner: None, point: Some(point) };
+        if (ArrivalCheck { store: &store, selection: &selection, floor }).has_any_loss() != Ok(false) {
+            let has_archive = self.archive_disorder.is_some();
+            return Some(if has_archive { PageItem::Uncached } else { PageItem::Gap(GapReason::Evicted) });
+        }
+        let has_newer = |name: &str| matches!(directory.find_kept(name), Some(Kept::Held(_, buffer)) if buffer.last_arrival() > floor.of(name));
+        let is_up_to_date = selection.named(usize::MAX).is_some_and(|names| !names.iter().any(|name| has_newer(name)));
+        is_up_to_date.then_some(PageItem::Covered(self.newest))
+    }
+}
