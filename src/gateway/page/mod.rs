@@ -16,9 +16,8 @@ use crate::wire::url::Target;
 
 const CLIENT_PATH: &str = "/client.js";
 const CLIENT_SOURCE: &str = include_str!("client.js");
-/// The page's script: the client and the page's own files, concatenated into one JavaScript module.
+/// The page's own files, which follow the client in one JavaScript module.
 const SCRIPT: &str = concat!(
-    include_str!("client.js"),
     include_str!("script/text.js"),
     include_str!("script/event.js"),
     include_str!("script/token.js"),
@@ -48,8 +47,9 @@ const SCRIPT: &str = concat!(
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
-    // The comment at the top of each file is only for readers of the source.
-    let script: String = SCRIPT.split_inclusive('\n').filter(|line| !line.starts_with("//")).collect();
+    // Leaving out the comment lines keeps the page small.
+    let code = SCRIPT.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("// "));
+    let script: String = [CLIENT_SOURCE].into_iter().chain(code).collect();
     let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
