@@ -153,7 +153,11 @@ impl Model {
     pub fn gap(&self, view: &View, cursor: usize) -> Notice {
         let is_missed = |record: &Record| record.is_lost && view.admits(&record.event.session);
         let is_beyond_memory = self.forgotten() > 0 && cursor <= self.forgotten();
-        Notice::new(self.after(cursor).any(is_missed), is_beyond_memory || self.repeatable(cursor).any(is_missed))
+        // A cluster relay does not know which of a session's records was the last that NATS discarded.
+        let is_partly_lost = |record: &Record| is_missed(record) && !self.held(&record.event.session).is_empty();
+        let is_unplaced = self.store == Store::Nats && cursor <= self.expired && self.after(0).any(is_partly_lost);
+        let is_in_doubt = is_beyond_memory || is_unplaced || self.repeatable(cursor).any(is_missed);
+        Notice::new(self.after(cursor).any(is_missed), is_in_doubt)
     }
 
     /// Returns whether a resume gets `replay-exhausted`. `gets_events` says whether it gets an event of the session.
