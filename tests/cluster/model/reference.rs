@@ -156,7 +156,13 @@ impl Model {
         // A cluster relay does not know which of a session's records was the last that NATS discarded.
         let is_partly_lost = |record: &Record| is_missed(record) && !self.held(&record.event.session).is_empty();
         let is_unplaced = self.store == Store::Nats && cursor <= self.expired && self.after(0).any(is_partly_lost);
-        let is_in_doubt = is_beyond_memory || is_unplaced || self.repeatable(cursor).any(is_missed);
+        // A gap that depended on the names in the filter would let such a token confirm that a session exists.
+        let names_hidden_session = view.filter.values("session").unwrap_or_default().iter().any(|name| {
+            view.admits(name)
+                && (!self.reveals(view.token, name) || (view.token == Token::Agent && self.may_have_forgotten(name)))
+        });
+        let is_masked = names_hidden_session && self.gap(&View::default(), cursor) != Notice::Forbidden;
+        let is_in_doubt = is_beyond_memory || is_masked || is_unplaced || self.repeatable(cursor).any(is_missed);
         Notice::new(self.after(cursor).any(is_missed), is_in_doubt)
     }
 

@@ -15,6 +15,8 @@ use super::store::{Deployment, Store};
 use crate::support::{DEADLINE, Http, query, request};
 
 const BODY_BYTES: usize = 32 << 10;
+/// A run continues after a wrong answer, until it has found this many.
+const DIFFERENCES_MAX: usize = 10;
 
 pub fn settings(store: Store, shape: Shape) -> Vec<(&'static str, usize)> {
     let mut settings = vec![("AEP_CORES", shape.cores), ("AEP_MAX_FROM", 1000), ("AEP_MAX_BODY", BODY_BYTES)];
@@ -34,12 +36,16 @@ pub fn run(deployment: Deployment, operations: &[Operation]) {
     let mut journal = File::create(path).unwrap();
     let mut run = Run { deployment, model: Model::new(store), cursors: Vec::new() };
     run.list(&Listing::default()).unwrap();
+    let mut differences = 0;
     for (step, operation) in operations.iter().enumerate() {
         journal.write_all(format!("{step} after {} events: {operation:?}\n", run.model.end()).as_bytes()).unwrap();
         if let Err(difference) = run.apply(operation) {
-            panic!("{store:?} differs from the model at step {step}\n{operation:?}\n{difference}");
+            eprintln!("\n{store:?} differs from the model at step {step}\n{operation:?}\n{difference}");
+            differences += 1;
+            assert!(differences < DIFFERENCES_MAX, "{store:?} differs from the model");
         }
     }
+    assert_eq!(differences, 0, "{store:?} differs from the model");
 }
 
 #[derive(Debug, Clone, Default)]
@@ -59,7 +65,9 @@ impl Run {
     fn apply(&mut self, operation: &Operation) -> Verdict {
         match operation {
             Operation::Publish(batch) => self.publish(batch),
-            Operation::Replay(subscription) => self.replay(subscription).map(|items| self.save_cursor(&items)),
+            Operation::Replay(subscription) => {
+                self.replay(subscription).map(|items| self.save_cursor(&subscription.view, &items))
+            }
             Operation::Interrupt(subscription, count) => self.interrupt(subscription, *count),
             Operation::Follow(subscription, event) => self.follow(subscription, event),
             Operation::List(listing) => self.list(listing),
@@ -135,7 +143,11 @@ impl Run {
         }
     }
 
-    fn save_cursor(&mut self, items: &[Item]) {
+    fn save_cursor(&mut self, view: &View, items: &[Item]) {
+        // Such a cursor advances only on the cores of the named sessions, so it repeats events under another filter.
+        if view.names_sessions() {
+            return;
+        }
         let place = Some(self.model.end());
         self.cursors.extend(last_cursor(items).map(|text| SavedCursor { text: text.to_owned(), place }));
     }
@@ -167,15 +179,17 @@ impl Run {
         let mut feed = Feed::open(&self.deployment.relay, subscription, &cursor.text, true);
         let reads_only_memory = self.deployment.store == Store::Nats
             && matches!(subscription.start, Start::FromAll)
-            && subscription.view.filter.values("session").is_none();
+            && !subscription.view.names_sessions();
+        let mut replayed = Ok(());
         if !reads_only_memory {
             let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
             let has_end_mark = matches!(subscription.start, Start::Cursor(_) | Start::CursorStart);
             let items = feed.read(|items| !has_end_mark && expected.is_covered_by(items));
-            expected.check(&items)?;
-            self.save_cursor(&items);
+            replayed = expected.check(&items);
+            self.save_cursor(&subscription.view, &items);
         }
         self.publish(std::slice::from_ref(event))?;
+        replayed?;
         let live = Item::Event { session: event.session.clone(), text: event.text() };
         let items = feed.read(|items| items.last() == Some(&live));
         if reads_only_memory {
@@ -187,7 +201,7 @@ impl Run {
     fn list(&mut self, listing: &Listing) -> Verdict {
         let next = |page: &Value| Some(self.page(listing, Some(page["next"].as_str().filter(|_| listing.limit > 0)?)));
         let pages: Vec<_> = std::iter::successors(Some(self.page(listing, None)), next).take(1000).collect();
-        self.save_cursor(&[Item::Cursor(pages[0]["cursor"].as_str().unwrap().to_owned())]);
+        self.save_cursor(&listing.view, &[Item::Cursor(pages[0]["cursor"].as_str().unwrap().to_owned())]);
         check_pages(&self.model, listing, &pages)
     }
 
