@@ -76,14 +76,16 @@ impl<'a> ExpectedReplay<'a> {
                 expected.repeatable = model.repeatable(cursor).filter(is_wanted).collect();
                 expected.gap.0 = model.gap(view, cursor);
             }
+            (Start::Cursor(_), None) => {
+                expected.events = model.after(0).filter(is_wanted).collect();
+                expected.gap = (Notice::Required, "unknown-cursor");
+            }
             _ => {
                 expected.events = model.sessions().iter().flat_map(|name| model.held(name)).filter(is_wanted).collect()
             }
         }
-        match (start, cursor) {
-            (Start::Cursor(_), None) => expected.gap = (Notice::Required, "unknown-cursor"),
-            (Start::CursorStart, _) => expected.repeatable = model.repeatable(0).filter(is_wanted).collect(),
-            _ => {}
+        if matches!(start, Start::CursorStart) {
+            expected.repeatable = model.repeatable(0).filter(is_wanted).collect();
         }
         expected
     }

@@ -90,11 +90,15 @@ impl Feed {
 
     fn take_message(&mut self, message: &str) {
         let field = |name| message.lines().find_map(|line| line.strip_prefix(name));
+        let cursor = field("id: ").map(|id| Item::Cursor(id.to_owned()));
+        if field("event: ") == Some("closing") {
+            self.items.extend(cursor.clone());
+        }
         if let Some(data) = field("data: ") {
             self.take_json(field("event: "), data);
         }
-        if let (None, Some(cursor)) = (field("event: "), field("id: ")) {
-            self.items.push_back(Item::Cursor(cursor.to_owned()));
+        if field("event: ").is_none() {
+            self.items.extend(cursor);
         }
         let Some(comment) = field(": ") else { return };
         match comment.split([' ', ':']).collect::<Vec<_>>()[..] {

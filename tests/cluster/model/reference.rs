@@ -51,15 +51,15 @@ pub struct Model {
     records: Vec<Record>,
     /// The sessions, least recently written first.
     recency: Vec<String>,
-    /// The numbers of records that have expired, that came before today, and that came before the relay's start.
-    expired: usize,
-    before_today: usize,
-    before_start: usize,
+    /// The numbers of records that have expired, that came before today, and that came before the last restart.
+    expired: Option<usize>,
+    before_today: Option<usize>,
+    before_start: Option<usize>,
 }
 
 impl Model {
     pub fn new(store: Store) -> Self {
-        Self { store, records: Vec::new(), recency: Vec::new(), expired: 0, before_today: 0, before_start: 0 }
+        Self { store, records: Vec::new(), recency: Vec::new(), expired: None, before_today: None, before_start: None }
     }
 
     /// Returns the model's equivalent of a cursor.
@@ -102,22 +102,23 @@ impl Model {
 
     pub fn next_day(&mut self) {
         if self.store != Store::Memory {
-            (self.expired, self.before_today) = (self.before_today, self.end());
-            self.records[..self.expired].iter_mut().for_each(|record| record.is_lost = true);
+            (self.expired, self.before_today) = (self.before_today, Some(self.end()));
+            self.records[..self.expired.unwrap_or(0)].iter_mut().for_each(|record| record.is_lost = true);
         }
     }
 
     pub fn restart(&mut self) {
-        self.before_start = self.end();
+        self.before_start = Some(self.end());
     }
 
-    /// Returns the number of lost records that a cluster relay may never have seen.
-    fn forgotten(&self) -> usize {
-        if self.store == Store::Nats { self.expired.min(self.before_start) } else { 0 }
+    /// Returns the number of lost records that a cluster relay may never have seen. It can be 0, because the stream also
+    /// holds heartbeats.
+    fn forgotten(&self) -> Option<usize> {
+        self.expired.min(self.before_start).filter(|_| self.store == Store::Nats)
     }
 
     pub fn may_have_forgotten(&self, session: &str) -> bool {
-        self.ever(session).any(|record| record.arrival < self.forgotten())
+        self.ever(session).any(|record| Some(record.arrival) < self.forgotten())
     }
 
     /// Returns the events after a cursor in order of arrival, including the lost ones.
@@ -152,10 +153,11 @@ impl Model {
 
     pub fn gap(&self, view: &View, cursor: usize) -> Notice {
         let is_missed = |record: &Record| record.is_lost && view.admits(&record.event.session);
-        let is_beyond_memory = self.forgotten() > 0 && cursor <= self.forgotten();
+        let is_beyond_memory = Some(cursor) <= self.forgotten();
         // A cluster relay does not know which of a session's records was the last that NATS discarded.
         let is_partly_lost = |record: &Record| is_missed(record) && !self.held(&record.event.session).is_empty();
-        let is_unplaced = self.store == Store::Nats && cursor <= self.expired && self.after(0).any(is_partly_lost);
+        let is_unplaced =
+            self.store == Store::Nats && Some(cursor) <= self.expired && self.after(0).any(is_partly_lost);
         // A gap that depended on the names in the filter would let such a token confirm that a session exists.
         let names_hidden_session = view.filter.values("session").unwrap_or_default().iter().any(|name| {
             view.admits(name)
@@ -172,7 +174,7 @@ impl Model {
         let has_missed = lowest > Some((from.0, from.1 + 1))
             || self.ever(session).any(|record| record.is_lost && record.is_after(from));
         let is_forgotten = self.may_have_forgotten(session);
-        let is_ahead = self.forgotten() > 0 && Some(from) > self.highest(session);
+        let is_ahead = self.forgotten().is_some() && Some(from) > self.highest(session);
         let notice = Notice::new(has_missed, is_forgotten || is_ahead);
         match token {
             _ if gets_events => notice,

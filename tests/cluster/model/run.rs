@@ -65,9 +65,7 @@ impl Run {
     fn apply(&mut self, operation: &Operation) -> Verdict {
         match operation {
             Operation::Publish(batch) => self.publish(batch),
-            Operation::Replay(subscription) => {
-                self.replay(subscription).map(|items| self.save_cursor(&subscription.view, &items))
-            }
+            Operation::Replay(subscription) => self.replay(subscription).map(|items| self.save_cursor(&items)),
             Operation::Interrupt(subscription, count) => self.interrupt(subscription, *count),
             Operation::Follow(subscription, event) => self.follow(subscription, event),
             Operation::List(listing) => self.list(listing),
@@ -143,11 +141,7 @@ impl Run {
         }
     }
 
-    fn save_cursor(&mut self, view: &View, items: &[Item]) {
-        // Such a cursor advances only on the cores of the named sessions, so it repeats events under another filter.
-        if view.names_sessions() {
-            return;
-        }
+    fn save_cursor(&mut self, items: &[Item]) {
         let place = Some(self.model.end());
         self.cursors.extend(last_cursor(items).map(|text| SavedCursor { text: text.to_owned(), place }));
     }
@@ -161,10 +155,6 @@ impl Run {
 
     fn interrupt(&self, subscription: &Subscription, count: usize) -> Verdict {
         let cursor = self.cursor(subscription);
-        // An unknown cursor replays by position, and its resume would continue in another order.
-        if cursor.place.is_none() {
-            return self.replay(subscription).map(drop);
-        }
         let open = |cursor: &str| Feed::open(&self.deployment.relay, subscription, cursor, false);
         let is_cut = |items: &[Item]| matches!(items.last(), Some(Item::Cursor(_))) && events(items).count() > count;
         let first = open(&cursor.text).read(is_cut);
@@ -186,7 +176,7 @@ impl Run {
             let has_end_mark = matches!(subscription.start, Start::Cursor(_) | Start::CursorStart);
             let items = feed.read(|items| !has_end_mark && expected.is_covered_by(items));
             replayed = expected.check(&items);
-            self.save_cursor(&subscription.view, &items);
+            self.save_cursor(&items);
         }
         self.publish(std::slice::from_ref(event))?;
         replayed?;
@@ -201,7 +191,7 @@ impl Run {
     fn list(&mut self, listing: &Listing) -> Verdict {
         let next = |page: &Value| Some(self.page(listing, Some(page["next"].as_str().filter(|_| listing.limit > 0)?)));
         let pages: Vec<_> = std::iter::successors(Some(self.page(listing, None)), next).take(1000).collect();
-        self.save_cursor(&listing.view, &[Item::Cursor(pages[0]["cursor"].as_str().unwrap().to_owned())]);
+        self.save_cursor(&[Item::Cursor(pages[0]["cursor"].as_str().unwrap().to_owned())]);
         check_pages(&self.model, listing, &pages)
     }
 
