@@ -595,6 +595,9 @@ pub trait Outbox {
 
     /// Responds to a request for which the service returned [`Verdict::Later`], or whose body has been read.
     fn respond(&mut self, conn: ConnId, response: Response);
+    /// Checks whether a client that waits for a response has left, and ends its connection if so. The engine does not
+    /// read such a connection, so a service must call this repeatedly while it prepares a costly response.
+    fn probe_client(&mut self, _conn: ConnId) {}
     /// Responds to a request with an SSE stream. The headers and the first message are sent at once.
     fn open_event_stream(&mut self, conn: ConnId, open: EventStreamOpen);
     /// Responds to a request with 101 and switches to WebSocket. Bytes that followed the request headers become the

@@ -38,6 +38,8 @@ const LIMIT_MAX: usize = 1000;
 const PAGE_BYTES: usize = 1 << 20;
 /// Queries that one core runs at a time, which limits their memory. Further requests wait.
 const RUNNING_MAX: usize = 8;
+/// After this many steps, a request checks at each further one whether its client has left.
+const UNCHECKED_STEPS: usize = 16;
 /// How many arrival numbers `recent_cursor` precedes `cursor` by, on disk.
 const RECENT_EVENTS: u64 = 100_000;
 
@@ -174,6 +176,8 @@ struct RunningRequest {
     conn: Option<ConnId>,
     /// The number of queries that have not come back yet.
     in_flight: usize,
+    /// How often a query has come back unfinished.
+    steps: usize,
     request: HistoryRequest,
     timeline: Arc<CursorTimeline>,
     /// Each owner's query, once it is finished.
@@ -255,7 +259,8 @@ impl HistoryRequests {
             }
             let parts = owners.every_core().map(|_| None).collect();
             let timeline = Arc::clone(timeline);
-            let running = RunningRequest { conn: Some(conn), in_flight: owners.cores(), request, timeline, parts };
+            let running =
+                RunningRequest { conn: Some(conn), in_flight: owners.cores(), steps: 0, request, timeline, parts };
             self.running.insert(self.next_number, running);
         }
     }
@@ -273,7 +278,13 @@ impl HistoryRequests {
         match progress.phase {
             _ if running.conn.is_none() => {}
             ReplayPhase::History(query) if query.found.is_finished => running.parts[usize::from(owner.0)] = Some(query),
-            _ => return send(sent, owner, number, &running.request, progress),
+            _ => {
+                running.steps += 1;
+                if let Some(conn) = running.conn.filter(|_| running.steps > UNCHECKED_STEPS) {
+                    out.probe_client(conn);
+                }
+                return send(sent, owner, number, &running.request, progress);
+            }
         }
         if running.in_flight == 1
             && let Some(listing) = running.archive_listing(owner)

@@ -81,6 +81,8 @@ struct Exchange {
     terms: Option<ResponseTerms>,
     /// The request has been passed to the service.
     passed_on: bool,
+    /// An interim response has been sent, to find out whether the client has left.
+    is_probed: bool,
     /// When the body was complete, for the publish latency metric.
     read_at: Option<Duration>,
 }
@@ -195,6 +197,12 @@ impl Http {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.passed_on = true;
         }
+    }
+
+    /// Returns true once for each unanswered request that may get an interim response.
+    pub(in crate::engine) fn begin_probe(&mut self) -> bool {
+        let HttpState::Answer(exchange) = &mut self.state else { return false };
+        exchange.to.version == Version::Http11 && !std::mem::replace(&mut exchange.is_probed, true)
     }
 
     /// Records when the current request's body was complete.
@@ -406,6 +414,7 @@ impl Exchange {
             offer: CompressionOffer::NONE,
             terms: None,
             passed_on: false,
+            is_probed: false,
             read_at: None,
         }
     }
@@ -420,6 +429,7 @@ impl Exchange {
             offer: CompressionOffer::NONE,
             terms: None,
             passed_on: false,
+            is_probed: false,
             read_at: None,
         }
     }

@@ -23,6 +23,7 @@ use crate::engine::service::{
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{PEER_SILENCE_MAX, Room};
 use crate::ops::metrics::FeatureMetrics;
+use crate::wire::http1::response::encode_interim_continue;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 
 /// The part of a core that service callbacks receive.
@@ -112,6 +113,19 @@ impl<M: Mail> Outbox for Context<M> {
     fn respond(&mut self, id: ConnId, response: Response) {
         if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
             conn.answer(&response, Ending::Complete);
+        }
+    }
+
+    fn probe_client(&mut self, id: ConnId) {
+        let conn = self.connections.find(id, &mut self.resources);
+        let Some(mut conn) = conn.filter(|conn| conn.flags.peer_ended) else { return };
+        if conn.socket.has_failed() {
+            conn.end(Ending::Peer);
+        } else if let ProtocolState::Http(http) = &mut conn.protocol
+            && http.begin_probe()
+        {
+            // A FIN may be only a half-close. A client that has left answers this write with a reset.
+            conn.queue(|_, out| encode_interim_continue(out));
         }
     }
 

@@ -85,7 +85,7 @@ fn read_page(cores: &mut [Owner], query: &str) -> (Vec<String>, Option<String>) 
     let request = parse(query).expect("the relay accepts its own tokens");
     let timeline = Arc::clone(cores[0].timeline());
     let parts = (0..).zip(cores).map(|(core, owner)| Some(run_query(owner, CoreId(core), &request))).collect();
-    let body = response(RunningRequest { conn: None, in_flight: 0, request, timeline, parts }).body;
+    let body = response(RunningRequest { conn: None, in_flight: 0, steps: 0, request, timeline, parts }).body;
     let root = scan(&body).expect("the response is JSON").root;
     let list = |name: &str| -> Vec<String> {
         root.member(name).iter().flat_map(Value::elements).map(|item| item.text.to_owned()).collect()
