@@ -45,8 +45,10 @@ fn a_cursor_resumes_exactly_on_relays_with_other_core_counts() {
     for relay in [&second, &first, &start("1")] {
         assert_eq!(CursorStream::resume(relay, "{}", &stream.cursor).replay(), replayed(&[], &missed));
     }
-    first.publish(&events("a", 7..9));
-    assert_eq!(CursorStream::resume(&second, "{}", &stream.cursor).replay().gaps, ["evicted"]);
+    // These events evict a missed one from memory.
+    let later = events("a", 7..9);
+    first.publish(&later);
+    assert_eq!(CursorStream::resume(&second, "{}", &stream.cursor).replay(), replayed(&[], &[missed, later].concat()));
 }
 
 #[test]
@@ -82,7 +84,7 @@ fn a_session_that_nats_discarded_is_a_gap_after_a_restart() {
 }
 
 /// Returns the pages of a query, asking the relays in turn as a balancer would.
-fn pages(relays: &[Relay], query: &str) -> Vec<Value> {
+pub(crate) fn pages(relays: &[Relay], query: &str) -> Vec<Value> {
     let mut pages: Vec<Value> = Vec::new();
     while let Some(before) = pages.last().map_or(Some(""), |page| page["next"].as_str()) {
         pages.push(relays[pages.len() % relays.len()].get(&format!("/history?{query}&before={before}")).json());
@@ -122,6 +124,6 @@ fn history_has_the_last_position_of_a_session_that_only_nats_holds() {
     // This relay refills only the end of the stream.
     let late = relay(&nats.url(), &[("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")]);
     assert_eq!(late.get("/history?session=old&limit=0").json()["last"], json!({"epoch": 0, "seq": 4}));
-    assert_eq!(late.metric("cluster_cold_reads", ""), 1);
+    assert!(late.metric("events_in", "") < 48, "the refill should not reach the old session");
     assert_eq!(column(&pages(&[late], "session=old"), "events", "seq"), json!([[0, 1, 2, 3, 4]]));
 }

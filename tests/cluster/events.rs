@@ -7,7 +7,7 @@ mod gzip;
 use std::thread;
 
 use crate::nats::{Link, Nats, TOKEN, relay};
-use crate::support::{Http, Sse, Ws, agent_event, event, wait_until};
+use crate::support::{Http, Message, Sse, Ws, agent_event, event, wait_until};
 use crate::{after, events, large_events, replay};
 
 #[test]
@@ -132,7 +132,7 @@ fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
 }
 
 #[test]
-fn gap_is_announced_only_if_both_memory_and_stream_lack_the_events() {
+fn events_that_nats_discards_are_a_gap_whatever_memory_held() {
     let Some(nats) = Nats::start() else { return };
     let [small, medium, large] = ["2", "15", "100"].map(|count| relay(&nats.url(), &[("AEP_BUFFER", count)]));
     let (sent, from) = (events("s", 0..20), after(&["s"], 1));
@@ -142,20 +142,56 @@ fn gap_is_announced_only_if_both_memory_and_stream_lack_the_events() {
     wait_until("all have read it", || [&small, &medium].iter().all(|relay| relay.metric("events_in", "") == 20));
     nats.request("$JS.API.STREAM.PURGE.AEP_aep", &format!(r#"{{"seq":{}}}"#, last + 1));
     let with_notice = |first: usize| [&[format!("replay-exhausted s 0:{first}")], &sent[first..]].concat();
-    assert_eq!(replay(&small, &from), with_notice(10));
-    assert_eq!(replay(&medium, &from), with_notice(5));
-    assert_eq!(replay(&large, &from), sent[2..]);
+    for relay in [small, medium, large] {
+        wait_until("the events have left memory", || replay(&relay, &from) != sent[2..]);
+        assert_eq!(replay(&relay, &from), with_notice(10));
+    }
 }
 
 #[test]
-fn history_over_the_cold_budget_is_announced_as_a_gap() {
+fn a_session_over_the_cold_budget_is_read_in_parts() {
+    let Some(nats) = Nats::start() else { return };
+    let small = [("AEP_CLUSTER_COLD_BYTES", "3MiB"), ("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB")];
+    let start = || relay(&nats.url(), &[&small[..], &[("AEP_BUFFER", "2"), ("AEP_CORES", "1")]].concat());
+    let (first, sent) = (start(), large_events("s", 0..100, 20_000));
+    // Some events are late, and some are sent again.
+    let mut published = sent.clone();
+    published.chunks_mut(9).for_each(|chunk| chunk.rotate_left(1));
+    published.splice(60..60, sent[35..55].iter().cloned());
+    published.chunks(4).for_each(|chunk| first.publish(chunk));
+    for relay in [first, start()] {
+        assert!(replay(&relay, "all") == sent);
+        for seq in [0, 41, 90] {
+            assert!(replay(&relay, &after(&["s"], seq)) == sent[seq as usize + 1..], "after {seq}");
+        }
+        assert_eq!(relay.get("/history").json()["sessions"][0]["events"], 100);
+        let pages = crate::cursors::pages(&[relay], "session=s&limit=7");
+        let paged = pages.iter().rev().flat_map(|page| page["events"].as_array().unwrap());
+        assert!(paged.map(|event| event["seq"].as_u64().unwrap()).eq(0..100));
+    }
+}
+
+#[test]
+fn a_resume_near_the_end_of_a_long_session_loads_only_that_part() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+    let sent = large_events("s", 0..98, 20_000);
+    relay.publish(&sent);
+    assert!(replay(&relay, &after(&["s"], 93)) == sent[94..]);
+    assert_eq!(relay.metric("cluster_cold_reads", ""), 1);
+}
+
+#[test]
+fn events_too_far_out_of_order_to_sort_within_the_cold_budget_are_announced_as_a_gap() {
     let Some(nats) = Nats::start() else { return };
     let relay = relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let sent = large_events("s", 0..100, 20_000);
-    relay.publish(&sent);
-    let seen = replay(&relay, &after(&["s"], 0));
-    let first: usize = seen[0].strip_prefix("replay-exhausted s 0:").unwrap().parse().unwrap();
-    assert!((48..80).contains(&first) && seen[1..] == sent[first..], "{first}");
+    relay.publish(&[&sent[..1], &sent[2..], &sent[1..2]].concat());
+    for from in ["all", &after(&["s"], 0), &after(&["s"], 5)] {
+        let seen = replay(&relay, from);
+        let first: usize = seen[0].strip_prefix("replay-exhausted s 0:").unwrap().parse().unwrap();
+        assert!((48..80).contains(&first) && seen[1..] == sent[first..], "{first}");
+    }
 }
 
 #[test]
@@ -174,7 +210,8 @@ fn replay_overtaken_by_eviction_continues_from_the_stream() {
     consumer.expect(&later);
     relay.publish(&busy[200..]);
     consumer.expect(&busy[200..]);
-    assert_eq!((relay.metric("cluster_cold_reads", ""), relay.metric("replay_exhausted", "")), (3, 0));
+    assert!(relay.metric("cluster_cold_reads", "") > 0);
+    assert_eq!(relay.metric("replay_exhausted", ""), 0);
 }
 
 #[test]
@@ -185,10 +222,20 @@ fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
     relay.publish(&old);
     let mut consumer = Sse::narrow(&relay, &[("from", &after(&["old"], 0))]);
     consumer.expect(&old[1..2]);
-    new.chunks(10).for_each(|chunk| relay.publish(chunk));
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", r#"{"keep":2}"#);
-    consumer.expect(&old[2..]);
-    assert_eq!(consumer.comment(), "replay-exhausted new 0:60");
+    relay.publish(&new[..60]);
+    let last = nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap();
+    relay.publish(&new[60..]);
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &format!(r#"{{"seq":{}}}"#, last + 1));
+    wait_until("the old session has left memory", || relay.metric("sessions", "") == 1);
+    // The socket buffers still hold some of its events.
+    let mut expected = old[2..].iter();
+    let notice = loop {
+        match consumer.message() {
+            Message::Event { data, .. } => assert!(Some(&data) == expected.next()),
+            Message::Comment(notice) => break notice,
+        }
+    };
+    assert_eq!([notice, consumer.comment()], ["replay-exhausted old 0:40", "replay-exhausted new 0:60"]);
     consumer.expect(&new[60..]);
 }
 

@@ -115,9 +115,10 @@ fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
     let (sent, unrouted) = (events("s", 0..2), command("control.cancel", "s").build());
     let mixed =
         format!("aep-cluster 1 ff 1 1\n{{\n!{{\"what\":1}}\n!{}\n{unrouted}\n{}\n", "[".repeat(100_000), sent[0]);
-    for garbage in ["", "hello", "aep-cluster 7", &mixed] {
+    for garbage in ["", "hello", "aep-cluster 7"] {
         nats.request("aep.aep.log.x", garbage);
     }
+    nats.request(&crate::losses::subject(), &mixed);
     relay.publish(&sent[1..]);
     assert_eq!((replay(&relay, "all"), relay.metric("cluster_rejected", "")), (sent, 7));
     nats.request("aep.aep.log.c", "aep-cluster 2 ff 2\n");

@@ -5,9 +5,10 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::cursors::client::{CursorStream, Received};
 use crate::nats::{Nats, relay};
 use crate::support::{Relay, Sse, Ws, wait_until};
-use crate::{after, events, is_ready, replay};
+use crate::{after, events, is_ready, large_events, replay};
 
 /// Starts NATS with a stream that, unlike one created by a relay, allows deleting records.
 fn lossy_nats() -> Option<Nats> {
@@ -18,7 +19,8 @@ fn lossy_nats() -> Option<Nats> {
     Some(nats)
 }
 
-fn subject() -> String {
+/// Returns the subject of the session `s`.
+pub(crate) fn subject() -> String {
     format!("aep.aep.log.s.{}", URL_SAFE_NO_PAD.encode(&Sha256::digest("s")[..16]))
 }
 
@@ -103,4 +105,33 @@ fn positions_skipped_by_the_emitter_and_records_without_links_are_not_a_loss() {
     sent[2..].chunks(1).for_each(|event| relay.publish(event));
     assert_eq!(replay(&relay, &after(&["s"], 0)), sent[1..]);
     assert_eq!(relay.metric("cluster_gaps", ""), 0);
+}
+
+#[test]
+fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
+    // The session has parts of seven events, so these are at the end, at the start and in the middle of one.
+    for lost in [13, 14, 16] {
+        let Some(nats) = lossy_nats() else { return };
+        let relay = relay(&nats.url(), &[("AEP_BUFFER", "1"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+        let (sent, cursor) = (large_events("s", 0..30, 20_000), CursorStream::now(&relay, "{}").cursor);
+        let records: Vec<_> = sent.chunks(1).map(|event| store(&nats, &relay, event)).collect();
+        delete(&nats, &records[lost]);
+        for from in ["all", &after(&["s"], 0)] {
+            assert!(replay(&relay, from).ends_with(&notice_then(&sent, lost + 1)), "{lost} {from}");
+        }
+        let others = [&sent[..lost], &sent[lost + 1..]].concat();
+        for filter in ["{}", r#"{"session":"s"}"#] {
+            let mut stream = CursorStream::resume(&relay, filter, &cursor);
+            let (mut events, mut gaps) = (Vec::new(), Vec::new());
+            loop {
+                match stream.message().unwrap() {
+                    Received::Event(event) => events.push(event),
+                    Received::Notice(name, _) if name == "gap" => gaps.push(events.len()),
+                    Received::Live => break,
+                    _ => {}
+                }
+            }
+            assert!(events == others && matches!(gaps[..], [at] if at <= lost), "{lost} {filter}: {gaps:?}");
+        }
+    }
 }

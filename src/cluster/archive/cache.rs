@@ -10,8 +10,8 @@ use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, StreamChunk};
 
 /// How long an unused chunk stays cached.
 pub(super) const CACHE_TIME: Duration = Duration::from_secs(30);
-/// How long after a page a half-read chunk is safe from eviction. Replays would otherwise reload each other's chunks for
-/// every page.
+/// How long after a page a half-read chunk is safe from eviction. Replays would otherwise reload each other's chunks
+/// for every page.
 pub(super) const PIN_TIME: Duration = Duration::from_millis(250);
 /// The least that a chunk counts for, which limits their number.
 const CHUNK_BYTES_MIN: usize = 16 << 10;
@@ -78,8 +78,8 @@ impl ChunkCache {
         Err(later.filter(|((kind, _), _)| *kind == key.0).map(|((_, after), _)| *after))
     }
 
-    /// Evicts chunks until the cache is within its limit. Returns whether it is. One step of a read can need two chunks,
-    /// so `keeps_latest` spares the one that was used last, whatever its size.
+    /// Evicts chunks until the cache is within its limit. Returns whether it is. One step of a read can need two
+    /// chunks, so `keeps_latest` spares the one that was used last, whatever its size.
     pub(super) fn make_room(&mut self, keeps_latest: bool) -> bool {
         let now = Instant::now();
         self.chunks.retain(|_, cached| now - cached.used.get() < CACHE_TIME);

@@ -182,8 +182,8 @@ impl StreamCatalog {
         }
     }
 
-    /// Adds the catalog of the earlier records, which lacks those up to the arrival numbers `unread` and, in part, `hole`.
-    /// Returns the arrival number of the last event that has turned out to be out of order.
+    /// Adds the catalog of the earlier records, which lacks those up to the arrival numbers `unread` and, in part,
+    /// `hole`. Returns the arrival number of the last event that has turned out to be out of order.
     pub(super) fn prepend(&mut self, mut older: Self, issuers: IssuerTable, (unread, hole): (u64, u64)) -> u64 {
         if older.has_unlisted() {
             self.slots.iter_mut().flatten().for_each(|session| session.doubt_beginning());

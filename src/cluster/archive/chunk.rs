@@ -54,8 +54,9 @@ pub(super) struct StreamChunk {
     pub holes: Vec<u64>,
     /// The arrival numbers of the duplicates that were left out.
     pub duplicates: Vec<u64>,
-    /// Whether a part lacks its beginning because it is too large.
+    /// Whether a part lacks its beginning because it is too large, and the highest position there.
     pub is_oversized: bool,
+    pub dropped: Option<Position>,
     /// Whether a gap in the stream may hide events after a part's last.
     pub has_uncertain_end: bool,
     /// The hash of the agent of the first event.

@@ -79,6 +79,13 @@ fn cut_at_losses(chunk: &mut StreamChunk, gap: u64) {
     chunk.holes.sort_unstable();
     chunk.has_uncertain_end = uncertain_after.is_some();
     chunk.events.retain(|event| Some(&event.key.arrival()) > chunk.holes.last());
+    if chunk.is_cut() {
+        // A late or repeated event would make the part seem to reach back across the cut.
+        let first = chunk.earliest();
+        chunk
+            .events
+            .retain(|event| event.position.is_none() || (event.position >= first && event.position > chunk.dropped));
+    }
 }
 
 /// Places a part's events that have no position, and sorts it.
@@ -104,6 +111,8 @@ struct ChunkLoader<'a> {
     chunk: StreamChunk,
     /// The sequence number of each missing record, and the arrival number before which it is missing.
     missing: Vec<(u64, u64)>,
+    /// The session and fingerprint of each event in the chunk.
+    identities: HashSet<(Arc<str>, u128)>,
 }
 
 impl<'a> ChunkLoader<'a> {
@@ -120,6 +129,7 @@ impl<'a> ChunkLoader<'a> {
             bytes_max,
             chunk,
             missing: Vec::new(),
+            identities: HashSet::new(),
         }
     }
 
@@ -142,9 +152,6 @@ impl<'a> ChunkLoader<'a> {
         chunk.holes = lost.map(|(_, before)| chunk.until.min(*before)).collect();
         chunk.holes.sort_unstable();
         chunk.events.retain(|event| event.key.arrival() > floor);
-        let mut seen = HashSet::new();
-        let copies = chunk.events.extract_if(.., |event| !seen.insert((Arc::clone(&event.session), event.fingerprint)));
-        chunk.duplicates = copies.map(|event| event.key.arrival()).collect();
         Ok(chunk)
     }
 
@@ -203,6 +210,8 @@ impl<'a> ChunkLoader<'a> {
             while let Some(dropped) = events.pop_front_if(|_| bytes > self.bytes_max) {
                 bytes -= dropped.bytes();
                 self.chunk.is_oversized = true;
+                self.chunk.dropped = self.chunk.dropped.max(dropped.position);
+                self.identities.remove(&(dropped.session, dropped.fingerprint));
             }
             tokio::task::consume_budget().await;
         }
@@ -245,8 +254,13 @@ impl<'a> ChunkLoader<'a> {
                 outline: event.outline(),
                 raw: event.raw().into(),
             };
-            bytes += loaded.bytes();
-            events.push_back(loaded);
+            if self.identities.insert((Arc::clone(&loaded.session), loaded.fingerprint)) {
+                bytes += loaded.bytes();
+                events.push_back(loaded);
+            } else {
+                bytes += size_of_val(&arrival);
+                self.chunk.duplicates.push(arrival);
+            }
         }
         bytes
     }

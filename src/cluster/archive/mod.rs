@@ -1,8 +1,9 @@
 //! The NATS stream as the archive of `relay/replay/`: serves the pages that the owners' memory lacks.
 //!
 //! NATS can find records only by sequence number and by session. The relay therefore keeps a `catalog` of the stream's
-//! sessions, which the feed fills, and `backfill` for the records before the feed. Events are loaded in chunks (`load`),
-//! which all readers share for a while (`cache`). `store` answers from both, or names the chunk that it needs.
+//! sessions, which the feed fills, and `backfill` for the records before the feed. Events are loaded in chunks
+//! (`load`), which all readers share for a while (`cache`). `store` answers from both, or names the chunk that it
+//! needs.
 //!
 //! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache and the chunk that is being loaded.
 

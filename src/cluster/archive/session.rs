@@ -23,7 +23,8 @@ const RECENT_EVENTS: usize = 16;
 const AGENTS_MAX: usize = 4;
 /// A larger first or latest event is not kept.
 const END_BYTES_MAX: usize = 4 << 10;
-/// With this many irregular events, further jumps in `seq` are not noted. Their expiry can then cause a needless notice.
+/// With this many irregular events, further jumps in `seq` are not noted. Their expiry can then cause a needless
+/// notice.
 const NOTED_JUMPS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -55,7 +56,7 @@ struct IrregularEvent {
 
 /// Recognizes the copies of a session's latest events.
 #[derive(Debug, Default)]
-struct RecentEvents {
+struct RecentFingerprints {
     fingerprints: [u64; RECENT_EVENTS],
     count: usize,
     /// The session's highest position half a cycle ago, and a bound on those of the events that were overwritten.
@@ -63,7 +64,7 @@ struct RecentEvents {
     overwritten: Option<Position>,
 }
 
-impl RecentEvents {
+impl RecentFingerprints {
     fn add(&mut self, fingerprint: u64, highest: Option<Position>) {
         self.fingerprints[self.count % RECENT_EVENTS] = fingerprint;
         self.count += 1;
@@ -94,7 +95,7 @@ pub(super) struct CatalogSession {
     /// Never empty.
     parts: Vec<SessionPart>,
     last_part_bytes: usize,
-    recent: RecentEvents,
+    recent: RecentFingerprints,
     /// Both in order of arrival.
     duplicates: Vec<u64>,
     irregular: Vec<IrregularEvent>,
@@ -128,7 +129,7 @@ impl CatalogSession {
         if is_first {
             self.pause = (self.rank, arrival);
             (self.parts, self.last_part_bytes) = (vec![SessionPart::default()], 0);
-            self.recent = RecentEvents::default();
+            self.recent = RecentFingerprints::default();
             keep_end(&mut self.ends[0], event.raw());
         }
         let (position, fingerprint) = (event.position(), event.fingerprint() as u64);
@@ -150,7 +151,7 @@ impl CatalogSession {
         }
         let unverified = is_unverified.then_some((arrival, arrival));
         self.extend_last_part(SessionPart { events: 1, unverified, ..SessionPart::default() });
-        self.last_part_bytes += event.raw().len();
+        self.last_part_bytes = self.last_part_bytes.saturating_add(event.raw().len());
         if !is_unverified {
             self.rank = arrival;
             self.is_disordered |= is_late;
@@ -204,6 +205,8 @@ impl CatalogSession {
     fn join_parts_above(&mut self, position: Option<Position>) {
         while let Some(later) = self.parts.pop_if(|last| last.position > position) {
             self.extend_last_part(later);
+            // The joined part is full.
+            self.last_part_bytes = usize::MAX;
         }
     }
 
@@ -244,7 +247,7 @@ impl CatalogSession {
         for event in start.into_iter().chain(later.irregular) {
             self.irregular.push(IrregularEvent { highest_before: event.highest_before.max(self.highest), ..event });
         }
-        self.recent = RecentEvents { overwritten: later.recent.overwritten.max(self.highest), ..later.recent };
+        self.recent = RecentFingerprints { overwritten: later.recent.overwritten.max(self.highest), ..later.recent };
         (self.last, self.last_part_bytes) = (later.last, later.last_part_bytes);
         self.lowest = self.lowest.into_iter().chain(later.lowest).min();
         self.highest = self.highest.max(later.highest);

@@ -274,8 +274,8 @@ impl EventStore for StreamStore<'_> {
         };
         for index in indexes {
             let CachedChunk { chunk, is_half_read, .. } = self.part(name, parts, index)?;
-            // The facts of an undivided session already show that its beginning is cut off.
-            let cut = (chunk.is_cut() && parts.len() > 1).then(|| {
+            // A resume and `/history` learn from the facts that an undivided session's beginning is cut off.
+            let cut = (chunk.is_cut() && (parts.len() > 1 || matches!(range, KeyRange::After(None)))).then(|| {
                 let next = chunk.earliest().or(parts.get(index + 1).and_then(|next| next.position));
                 let highest = || self.catalog.session(name)?.facts(0, None).marks.highest_admitted();
                 let key = Key::new(next.map_or_else(highest, preceding), chunk.until);

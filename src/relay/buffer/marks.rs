@@ -79,8 +79,8 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// Returns the marks of a session in an archive. `removed` is the highest placement that it has lost, and whether that
-    /// was the event's own position.
+    /// Returns the marks of a session in an archive. `removed` is the highest placement that it has lost, and whether
+    /// that was the event's own position.
     pub(crate) fn of_stored(
         lowest_admitted: Option<Position>,
         highest_admitted: Option<Position>,
@@ -124,7 +124,7 @@ impl Marks {
         self.lowest_admitted.is_some_and(|lowest| from < lowest && !lowest.follows(from))
     }
 
-    pub(super) fn highest_evicted(&self) -> Option<Position> {
+    pub(crate) fn highest_evicted(&self) -> Option<Position> {
         self.evicted?.placement
     }
 
@@ -186,8 +186,11 @@ impl Marks {
         self.agent
     }
 
+    /// Records the agent, unless the session had one before it was evicted.
     pub(super) fn set_agent(&mut self, agent: &str) {
-        self.agent = agent_hash(agent);
+        if self.agent == 0 {
+            self.agent = agent_hash(agent);
+        }
     }
 
     /// Serializes the marks for a snapshot.

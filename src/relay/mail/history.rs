@@ -1,7 +1,8 @@
 //! A `GET /history` query as it travels between the client's core and an owner.
 //!
-//! The query is a phase of a page request, so it shares the work limits of replays and their path to the archive. An owner
-//! works on it for one page's worth of time and sends it back. The client's core sends it again until it is finished.
+//! The query is a phase of a page request, so it shares the work limits of replays and their path to the archive. An
+//! owner works on it for one page's worth of time and sends it back. The client's core sends it again until it is
+//! finished.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::store::{EventSelection, EventStore, LossHorizon, SessionFacts, StoreResult};
+use super::store::{EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, SessionFacts, StoreResult};
 use super::visibility::may_know;
 use crate::protocol::owners::{CoreNumbers, Owners};
 use crate::relay::buffer::Key;
@@ -14,12 +14,30 @@ use crate::relay::event::{Attribute, Capture, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::progress::SessionProgress;
 
-/// Returns whether a consumer that last saw `seen` may have missed an event of the session.
-pub(super) fn at_position(facts: Option<&SessionFacts>, horizon: LossHorizon, seen: Position) -> bool {
-    let highest = facts.and_then(|facts| facts.marks.highest_admitted());
-    // The session may have gone on before it was forgotten, and may have begun again at a lower position since.
-    let may_be_forgotten = highest < Some(seen) && horizon.forgotten.max(horizon.unattributed) > 0;
-    may_be_forgotten || facts.is_some_and(|facts| facts.marks.is_exhausted(seen))
+/// Returns whether a consumer that last saw the position `seen` may have missed an event of a session.
+pub(super) fn at_position(
+    store: &dyn EventStore,
+    selection: &EventSelection<'_>,
+    (name, facts): (&str, Option<&SessionFacts>),
+    seen: Position,
+) -> StoreResult<bool> {
+    let (marks, horizon) = (facts.map(|facts| facts.marks).unwrap_or_default(), store.horizon());
+    if marks.is_exhausted(seen) {
+        return Ok(true);
+    }
+    let is_known = [marks.highest_admitted(), marks.highest_evicted()].contains(&Some(seen));
+    if is_known || horizon.forgotten.max(horizon.unattributed) == 0 {
+        return Ok(false);
+    }
+    // If the store has neither that position nor the next, it may have forgotten the session and begun it again.
+    let all = EventSelection { filter: &Filter::everything(), ..selection.clone() };
+    let mut next = None;
+    store.by_position(name, KeyRange::After(Some(Key::new(Some(seen), 0))), &all, &mut |item| {
+        next = item.key().placement();
+        matches!(item, KeyedItem::Skipped(..))
+    })?;
+    // The session may have begun after the subscription.
+    Ok(next.or(marks.lowest_admitted()).is_none_or(|next| next != seen && !next.follows(seen)))
 }
 
 pub(super) fn loss_stamp(facts: &SessionFacts) -> u64 {

@@ -83,8 +83,7 @@ impl PageRouter<'_> {
             SessionNeed::Events(None) | SessionNeed::Rank => (None, marks.has_evicted()),
             SessionNeed::HighestPosition => (marks.highest_admitted(), matches!(kept, Kept::Gone(_))),
         };
-        // Only the archive knows whether a position beyond the session's end may be one of a forgotten session.
-        if has_lost || (!remembers_all && from > marks.highest_admitted()) {
+        if has_lost {
             return CacheState::Incomplete;
         }
         let is_confirmed =

@@ -37,8 +37,8 @@ impl PageReader<'_> {
         Ok(if asked.is_empty() { PhaseStep::Finished } else { PhaseStep::Continue })
     }
 
-    /// Continues reading all sessions, the least recently written first. In memory, that order takes the read from owner
-    /// to owner.
+    /// Continues reading all sessions, the least recently written first. In memory, that order takes the read from
+    /// owner to owner.
     pub(super) fn read_sessions(
         self,
         writer: &mut ReplayPageWriter<'_>,
@@ -103,19 +103,20 @@ impl PageReader<'_> {
         let (name, from, last) = (&*asked.session, asked.position, at.and_then(|at| at.last));
         let reached = last.and_then(Key::placement).or(from);
         let facts = self.store.open(name, SessionNeed::Events(reached))?;
-        let is_overtaken = at.is_some_and(|at| gap::is_overtaken(facts.as_ref(), from, at));
-        if is_overtaken && self.role == StoreRole::Cache {
+        let seen = asked.last_seen().filter(|_| at.is_none());
+        let has_gap = match seen {
+            Some(seen) => gap::at_position(self.store, selection, (name, facts.as_ref()), seen)?,
+            None => at.is_some_and(|at| gap::is_overtaken(facts.as_ref(), from, at)),
+        };
+        if has_gap && self.role == StoreRole::Cache {
             return Err(StoreMiss);
         }
         writer.charge_skipped(if self.role == StoreRole::Archive { OPEN_COST } else { 1 });
         writer.session(name, facts.as_ref());
         let highest = facts.and_then(|facts| facts.marks.highest_admitted());
-        let seen = asked.last_seen().filter(|_| at.is_none());
         if let (Some(asked), None) = (seen, highest) {
             writer.push(PageItem::Unknown { asked });
         }
-        let has_gap =
-            is_overtaken || seen.is_some_and(|seen| gap::at_position(facts.as_ref(), self.store.horizon(), seen));
         if has_gap && writer.notices() != GapNotices::None {
             // If the session is unknown, the notice names the position that the consumer expects next.
             writer.notice(facts.and_then(|facts| facts.earliest).or(reached.map(following)));

@@ -201,8 +201,9 @@ pub(crate) trait EventStore {
         visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
     ) -> StoreResult<bool>;
 
-    /// Visits the events above the arrival number `after` in order of arrival. The scan is complete once the visitor has
-    /// been advanced to [`EventSelection::until`]. `merge` is kept between calls, for a store without an index by arrival.
+    /// Visits the events above the arrival number `after` in order of arrival. The scan is complete once the visitor
+    /// has been advanced to [`EventSelection::until`]. `merge` is kept between calls, for a store without an index by
+    /// arrival.
     fn by_arrival(
         &self,
         after: u64,

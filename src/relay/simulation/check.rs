@@ -216,8 +216,7 @@ impl World {
         let sent = &self.sent[event];
         let after = sub.live && sent.step > answered;
         let before = sent.session.is_some() && (sub.live || sent.accepted.is_some_and(|step| step < sub.asked));
-        // With little memory, few tombstones fit, and gaps in forgotten sessions cannot be reported.
-        let gap = self.cramped || client
+        let gap = client
             .log
             .iter()
             .any(|item| matches!(item, Item::Exhausted { sub: of, session } if *of == sub.id && sent.session == Some(*session)));
@@ -256,6 +255,10 @@ impl World {
         })
     }
 
+    fn has_forgotten_sessions(&self) -> bool {
+        self.machine.cores.iter().any(|core| core.protocol.owner.directory().forgotten_arrival() > 0)
+    }
+
     /// Checks that gap notices are sent only for real gaps, and before the events that follow them.
     fn check_announcements(&self, index: usize, client: &Client, arrivals: &Arrivals) {
         let [sub] = client.subs.as_slice() else { return };
@@ -268,7 +271,9 @@ impl World {
             if let Item::Exhausted { session, .. } = item {
                 let asked = asked.iter().filter(|(named, _)| named == session).map(|(_, seq)| *seq).min();
                 assert!(
-                    self.is_gap(client, arrivals, *session, asked, place),
+                    // With little memory, few tombstones fit, and a session that may be forgotten gets a notice.
+                    self.is_gap(client, arrivals, *session, asked, place)
+                        || (asked.is_some() && self.has_forgotten_sessions()),
                     "client {index} got a gap notice for s{session}, but missed nothing: {sub:?}"
                 );
             }

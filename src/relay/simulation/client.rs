@@ -158,6 +158,9 @@ fn comment_item(chunk: &[u8], sent: &[PublishedEvent]) -> Item {
     if let Some((_, data)) = content.split_once("data: ") {
         return event_item(data.strip_suffix("\n\n").unwrap(), sent);
     }
+    if content.contains("retry: ") {
+        return Item::Other;
+    }
     let comment = content.strip_prefix(": ").and_then(|rest| rest.strip_suffix("\n\n")).unwrap();
     let words: Vec<&str> = comment.split(' ').collect();
     match words.as_slice() {

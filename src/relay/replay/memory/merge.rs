@@ -1,7 +1,7 @@
 //! Reads memory in order of arrival, for which it has no index.
 //!
-//! A merge first lists the next event of each session that has changed, and then takes the earliest again and again. Its
-//! cost therefore depends on what a consumer has missed, and not on what is buffered.
+//! A merge first lists the next event of each session that has changed, and then takes the earliest again and again.
+//! Its cost therefore depends on what a consumer has missed, and not on what is buffered.
 
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
