@@ -73,7 +73,7 @@ impl Model {
         for event in batch {
             let held = self.held(&event.session);
             let is_duplicate = held.iter().any(|record| record.event.id == event.id);
-            let placement = event.position.or_else(|| held.last()?.placement);
+            let placement = event.position.or_else(|| self.highest(&event.session));
             let (text, arrival) = (event.text(), self.end());
             self.records.push(Record { event: event.clone(), text, arrival, placement, is_duplicate, is_lost: false });
             if !is_duplicate {

@@ -111,6 +111,9 @@ impl Run {
     fn next_day(&mut self) -> Verdict {
         self.deployment.next_day();
         self.model.next_day();
+        if self.deployment.store == Store::Memory {
+            return self.check_removal();
+        }
         let began = Instant::now();
         loop {
             match self.check_removal() {
