@@ -29,7 +29,7 @@ const NOTED_JUMPS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct SessionPart {
-    /// The arrival number after which the part begins, and its first position. The first part has 0 and `None`.
+    /// The arrival number after which the part begins, and its lowest possible position: 0 and `None` at first.
     pub after: u64,
     pub position: Option<Position>,
     /// Includes the unverified events and those that have expired.
@@ -145,6 +145,8 @@ impl CatalogSession {
         if is_late {
             self.join_parts_above(position);
         } else if position.is_some() && self.last_part_bytes >= part_bytes {
+            // Positions that the event has skipped belong to the new part, in case they come late.
+            let position = self.highest.map(|highest| Position { seq: highest.seq + 1, ..highest }).or(position);
             self.parts.push(SessionPart { after: arrival - 1, position, ..SessionPart::default() });
             self.last_part_bytes = 0;
             self.drop_expired(floor);
