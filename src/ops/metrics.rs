@@ -46,6 +46,7 @@ use std::sync::atomic::Ordering;
 pub use exposition::Format;
 pub(crate) use features::FeatureMetrics;
 pub(crate) use features::refusals::TokenRefusal;
+pub(crate) use features::removals::RemovalReason;
 pub(crate) use features::roles::LeaseRole;
 pub(crate) use features::routes::RouteLabel;
 pub use labels::{

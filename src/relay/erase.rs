@@ -17,8 +17,8 @@ use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
-/// The erasures of one core that may wait for the history thread. Publishers wait behind them, and they outlive their
-/// connections. Further requests get 503.
+/// The erasures of one core that may wait for the history thread. They outlive their connections.
+/// Further requests get 503.
 const ERASURES_MAX: usize = 8;
 
 const TOO_MANY: &str = "too many erasures are waiting for the disk; retry";

@@ -14,7 +14,7 @@ use crate::limits::Limits;
 use crate::ops::clock::now_ms;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
-use crate::relay::archive::{ArchiveWorker, import};
+use crate::relay::archive::{ArchiveWorker, import, label};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
 use crate::store::history::{HISTORY_FILE, HistoryDatabase, RetentionLimits};
@@ -25,7 +25,7 @@ pub(super) const HISTORY: &str = "history";
 /// Locks and opens the database, if history is on.
 pub(super) fn open(config: &Config) -> Result<Option<HistoryDatabase>, StoreError> {
     let limits = config.history.map(|history| RetentionLimits { bytes: history.bytes as u64, age: history.age });
-    limits.map(|limits| HistoryDatabase::open(&config.data_dir, limits)).transpose()
+    limits.map(|limits| HistoryDatabase::open(&config.data_dir, limits, &mut label::labeller())).transpose()
 }
 
 /// Connects the relays to a new history thread, which ends after them.

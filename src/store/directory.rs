@@ -170,6 +170,17 @@ impl DataDirectory {
         fs::metadata(self.path.join(name)).map_or(0, |file| file.len())
     }
 
+    /// Writes a file through to the disk. Closing the file releases this process's POSIX locks on it, so it must not be a
+    /// database or its `-shm` file.
+    pub(super) fn sync_file(&self, name: &str) -> Result<(), StoreError> {
+        #[cfg(any(test, fuzzing))]
+        if self.path == Path::new(PLACEHOLDER) {
+            return Ok(());
+        }
+        let path = self.path.join(name);
+        File::open(&path).and_then(|file| file.sync_data()).map_err(|error| StoreError::Directory(path, error))
+    }
+
     /// Creates the reserve. Fails unless [`SPARE_BYTES`] remain free after that.
     pub(super) fn reserve(&self) -> io::Result<()> {
         #[cfg(any(test, fuzzing))]

@@ -19,6 +19,8 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_compression_output_bytes_total", "compression is off by default, and network traffic shows its effect"),
     ("aep_relay_history_events_total", "it follows the rate of accepted events"),
     ("aep_relay_history_events_refused_total", "an alert reports failed writes"),
+    ("aep_relay_history_events_removed_total", "history is off by default, and the log reports removals"),
+    ("aep_relay_history_removed_bytes_total", "it follows the number of removed events"),
     ("aep_relay_history_write_errors_total", "an alert reports it"),
     ("aep_relay_history_read_errors_total", "an alert reports it"),
     ("aep_relay_history_pages_total", "it matters only when sizing the replay buffers"),

@@ -3,6 +3,7 @@
 mod damage;
 mod erasure;
 mod kills;
+mod upgrade;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -201,16 +202,20 @@ fn history_pages_reach_everything_on_disk_and_start_at_a_time() {
 }
 
 #[test]
-fn a_search_for_a_time_reads_a_long_session_in_steps() {
+fn a_search_in_a_long_session_uses_the_index_or_reads_in_steps() {
     let relay = start(&scratch("history"), 1, &TINY_MEMORY);
     let at = |seq| if seq == 0 { "2026-03-01T12:00:00Z" } else { "2026-03-01T13:00:00Z" };
-    let events: Vec<String> = (0..6500).map(|seq| event("s", seq).text("time", at(seq)).build()).collect();
+    let events: Vec<String> =
+        (0..6500).map(|seq| event("s", seq).text("time", at(seq)).text("subject", at(seq)).build()).collect();
     events.chunks(500).for_each(|events| relay.publish(events));
     for (target, list, member, value) in [("session=s&", "events", "seq", 0), ("", "sessions", "events", 1)] {
         let before = relay.metric("history_pages", "");
         let page = relay.get(&format!("/history?{target}until=2026-03-01T12:30:00Z")).json();
         assert_eq!(column(&page, list, member), [value]);
-        assert!(relay.metric("history_pages", "") - before >= 3, "publishers must get a turn between the steps");
+        assert_eq!(relay.metric("history_pages", "") - before, 1);
+        let unindexed = query("/history", &[("filter", r#"{"subject":"2026-03-01T12:00:00Z"}"#)]);
+        assert_eq!(column(&relay.get(&format!("{unindexed}&{target}limit=9")).json(), list, member), [value]);
+        assert!(relay.metric("history_pages", "") - before >= 4, "publishers must get a turn between the steps");
     }
 }
 
@@ -245,6 +250,58 @@ fn the_size_limit_removes_the_oldest_events_and_resumes_report_it() {
     let resumed = Sse::replay(&relay, &[("from", r#"[{"session":"s","epoch":0,"seq":3}]"#)]);
     assert_eq!(resumed[0], Message::Comment(format!("replay-exhausted s 0:{}", resumed[1].json()["seq"])));
     assert_eq!(pages(&relay, &[("session", "s")]).last().unwrap()["evicted"], true);
+    wait_until("the removal is counted", || {
+        relay.metric("history_events_removed", "size") + replay(&relay, &[]).len() as u64 == 300
+    });
+    wait_until("the removal is logged", || relay.stderr().contains("because it had reached AEP_HISTORY_BYTES"));
+}
+
+#[test]
+fn an_expired_session_keeps_its_position_and_only_its_consumers_get_a_notice() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "1")]);
+    relay.publish(&numbered("earlier", 0..1));
+    let cursor = cursor_now(&relay);
+    relay.publish(&numbered("s", 0..3));
+    wait_until("the events are removed", || relay.metric("history_events_removed", "age") == 4);
+    wait_until("the removal is logged", || relay.stderr().contains("because they were older than AEP_HISTORY_AGE"));
+    for _restart in 0..2 {
+        assert_eq!(relay.get("/history?session=s&limit=0").json()["last"], json!({"epoch": 0, "seq": 2}));
+        for (session, gaps) in [("s", &["evicted"][..]), ("earlier", &[]), ("unknown", &[])] {
+            let filter = json!({"session": session}).to_string();
+            assert_eq!(CursorStream::resume(&relay, &filter, &cursor).replay(), replayed(gaps, &[]), "{session}");
+        }
+        let resume =
+            |seq: u64| Sse::replay(&relay, &[("from", &json!([{"session": "s", "epoch": 0, "seq": seq}]).to_string())]);
+        assert_eq!((resume(1), resume(2)), (vec![Message::Comment("replay-exhausted s 0:3".to_owned())], vec![]));
+        relay.kill();
+        relay = start(&directory, 3, &[]);
+    }
+}
+
+#[test]
+fn indexed_filters_select_the_same_events_as_memory_does() {
+    let events = (0..360_usize).map(|number| {
+        event(&format!("s{}", number % 7), number as u64)
+            .kind(["run.started", "run.failed", "tool.requested"][number % 3])
+            .agent(["one", "two"][number / 200])
+            .severity(["debug", "info", "notice", "warning", "critical"][number % 5])
+            .capture(["none", "metadata", "redacted", "full"][number % 4])
+            .build()
+    });
+    let events: Vec<String> = events.collect();
+    let relays = [&TINY_MEMORY[..], &[("AEP_HISTORY", "off")]].map(|settings| start(&scratch("history"), 1, settings));
+    relays.iter().for_each(|relay| relay.publish(&events));
+    for filter in [
+        json!({"type": "run.*", "agent": "two"}),
+        json!({"severity": ["debug", "critical"], "session": ["s1", "s5"]}),
+        json!({"capture": ["redacted"], "type": "run.failed"}),
+    ] {
+        let filter = [("filter", &*filter.to_string())];
+        let [disk, memory] =
+            relays.each_ref().map(|relay| (replay(relay, &filter), pages(relay, &filter)[0]["sessions"].take()));
+        assert!(disk == memory && !disk.0.is_empty(), "{filter:?}");
+    }
 }
 
 #[test]

@@ -247,7 +247,12 @@ impl EventStore for StreamStore<'_> {
         }
     }
 
-    fn losses(&self, after: u64, visit: &mut dyn FnMut(&str, &SessionFacts) -> bool) -> StoreResult<()> {
+    fn losses(
+        &self,
+        after: u64,
+        _: &EventSelection<'_>,
+        visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
+    ) -> StoreResult<()> {
         let floor = self.catalog.floor();
         let mut lossy = self.catalog.ranked(after + 1..).filter(|(_, session)| session.arrivals().0 <= floor);
         let _visited_all = lossy.all(|(_, session)| visit(session.name(), &session.facts(floor, None)));

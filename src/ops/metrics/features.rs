@@ -38,6 +38,10 @@ table! {
     history_events: Counter,
     /// Events that were refused because the stored history could not be written.
     history_events_refused: Counter,
+    /// Events removed from the stored history, by reason.
+    history_events_removed: Counters<removals::RemovalReason>,
+    /// Bytes of the events removed from the stored history, by reason.
+    history_removed_bytes: Counters<removals::RemovalReason>,
     /// Failed attempts to write the stored history.
     history_write_errors: Counter,
     /// Pages of replays and history requests that were read from the stored history.
@@ -72,6 +76,22 @@ pub(super) mod routes {
         RouteLabel as "endpoint" {
             /// `/history`.
             History => "history",
+        }
+    }
+}
+
+pub(super) mod removals {
+    use crate::ops::metrics::labels::{Label, labels};
+
+    labels! {
+        /// Why events were removed from the stored history.
+        RemovalReason as "reason" {
+            /// They were older than `AEP_HISTORY_AGE`.
+            Age => "age",
+            /// The history had reached `AEP_HISTORY_BYTES`.
+            Size => "size",
+            /// Their session was erased.
+            Erasure => "erasure",
         }
     }
 }

@@ -1,32 +1,30 @@
 //! Presents `history.db` to a replay.
 
 use std::cell::RefCell;
-use std::ops::Bound;
+use std::rc::Rc;
 
-use super::convert::{marks_of, place_key, position_of, stored};
+use super::convert::{item_of, key_of, marks_of, place_key, position_of};
 use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
 use crate::relay::replay::store::{
     ArrivalVisitor, EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, MatchSummary, SessionBatch,
     SessionFacts, StoreMiss, StoreResult, WalkStep,
 };
 use crate::store::history::{
-    EventPlace, HistoryDatabase, HistoryError, HistoryResult, PlaceOrder, ScannedEvent, StoredSession, StoredText,
+    ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, PlaceOrder, ScannedEvent, ScannedPlace, StoredSession,
+    StoredText,
 };
-
-/// How many names or places one query takes.
-const QUERY_ROWS: u32 = 32;
-/// How many sessions a walk finds ahead.
-const QUEUE_MAX: usize = 1024;
 
 /// The archive, for the duration of one read transaction.
 pub(super) struct DiskStore<'a> {
     database: &'a HistoryDatabase,
+    /// The session that was looked up last.
+    current: RefCell<Option<Rc<StoredSession>>>,
     error: RefCell<Option<HistoryError>>,
 }
 
 impl<'a> DiskStore<'a> {
     pub(super) fn new(database: &'a HistoryDatabase) -> Self {
-        Self { database, error: RefCell::default() }
+        Self { database, current: RefCell::default(), error: RefCell::default() }
     }
 
     /// Returns the error behind a [`StoreMiss`], if there was one.
@@ -41,76 +39,61 @@ impl<'a> DiskStore<'a> {
         })
     }
 
-    /// Visits a session's places in `order`, until `visit` returns false. Returns whether all were visited.
-    fn places(
+    fn find(&self, name: &str) -> StoreResult<Option<Rc<StoredSession>>> {
+        let mut current = self.current.borrow_mut();
+        if current.as_ref().is_none_or(|current| *current.name != *name) {
+            *current = self.checked(self.database.session(name))?.map(Rc::new);
+        }
+        Ok(current.clone())
+    }
+
+    fn facts(&self, session: &StoredSession) -> HistoryResult<SessionFacts> {
+        let marks = marks_of(session);
+        let earliest = match session.removed {
+            Some(_) => self.database.earliest(session)?.and_then(position_of).or(marks.earliest_to_come()),
+            None => marks.lowest_admitted(),
+        };
+        let (known_since, rank) = (session.id, session.last_arrival());
+        Ok(SessionFacts { marks, earliest, known_since, rank, has_uncertain_end: false })
+    }
+
+    /// Returns the text of a session's first wanted event in `order`, unless it is damaged.
+    fn first_text(
         &self,
         session: &StoredSession,
-        mut order: PlaceOrder,
-        visit: &mut dyn FnMut(EventPlace) -> HistoryResult<bool>,
-    ) -> StoreResult<bool> {
-        loop {
-            let places = self.checked(self.database.places(session, order, QUERY_ROWS))?;
-            for place in &places {
-                if !self.checked(visit(*place))? {
-                    return Ok(false);
-                }
+        order: PlaceOrder,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<Option<Vec<u8>>> {
+        let mut first = None;
+        self.checked(self.database.events(session, order, selection, &mut |found, text| {
+            if let StoredText::Intact(raw, _) = text {
+                first = Some(raw.to_vec());
             }
-            let Some(last) = places.last() else { return Ok(true) };
-            order = match order {
-                PlaceOrder::After(_) => PlaceOrder::After(Some(last.key())),
-                PlaceOrder::Before(_) => PlaceOrder::Before(Some(last.key())),
-            };
-        }
-    }
-
-    fn each_session(&self, visit: &mut dyn FnMut(StoredSession) -> StoreResult<()>) -> StoreResult<()> {
-        let mut names = self.checked(self.database.names(Bound::Unbounded, QUERY_ROWS))?;
-        while let Some(last) = names.last().cloned() {
-            for name in &names {
-                if let Some(session) = self.checked(self.database.session(name))? {
-                    visit(session)?;
-                }
-            }
-            names = self.checked(self.database.names(Bound::Excluded(&*last), QUERY_ROWS))?;
-        }
-        Ok(())
-    }
-}
-
-fn item_of(place: EventPlace, text: StoredText<'_>) -> KeyedItem<'_> {
-    match text {
-        StoredText::Intact(raw) => KeyedItem::Event(stored(place, raw)),
-        StoredText::Erased => KeyedItem::Skipped(stored(place, &[]).key(), 1),
-        StoredText::Damaged => KeyedItem::Damaged(stored(place, &[]).key()),
+            matches!(found, ScannedPlace::Skipped(..))
+        }))?;
+        Ok(first)
     }
 }
 
 impl EventStore for DiskStore<'_> {
     fn horizon(&self) -> LossHorizon {
-        let bounds = self.database.bounds();
-        let lost = bounds.removed.max(bounds.erased);
-        LossHorizon { removed: 0, forgotten: lost, unattributed: lost }
+        let ArrivalBounds { removed, forgotten, unattributed, .. } = self.database.bounds();
+        LossHorizon { removed, forgotten, unattributed }
     }
 
     fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {
-        let Some(session) = self.checked(self.database.session(name))? else { return Ok(None) };
-        let mut marks = marks_of(&session);
-        let mut earliest = marks.lowest_admitted();
-        if session.removed.is_some() {
-            marks = marks.with_evicted_arrival(self.database.bounds().removed.min(session.last_arrival));
-            earliest = marks.earliest_to_come();
-            self.places(&session, PlaceOrder::After(None), &mut |place| {
-                earliest = position_of(place.placement).filter(|_| place.is_sequenced).or(earliest);
-                Ok(!place.is_sequenced)
-            })?;
-        }
-        let (known_since, rank) = (session.id, session.last_arrival);
-        Ok(Some(SessionFacts { marks, earliest, known_since, rank, has_uncertain_end: false }))
+        self.checked(self.find(name)?.map(|session| self.facts(&session)).transpose())
     }
 
-    fn losses(&self, _after: u64, _visit: &mut dyn FnMut(&str, &SessionFacts) -> bool) -> StoreResult<()> {
-        // The horizon reports every loss as unattributed.
-        Ok(())
+    fn losses(
+        &self,
+        after: u64,
+        selection: &EventSelection<'_>,
+        visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
+    ) -> StoreResult<()> {
+        self.checked(
+            self.database.losses(after, selection, &mut |session| Ok(visit(&session.name, &self.facts(session)?))),
+        )
     }
 
     fn by_position(
@@ -120,18 +103,15 @@ impl EventStore for DiskStore<'_> {
         selection: &EventSelection<'_>,
         visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
     ) -> StoreResult<bool> {
-        let Some(until) = selection.until_of(name) else { return Ok(true) };
-        let Some(session) = self.checked(self.database.session(name))? else { return Ok(true) };
+        let Some(session) = self.find(name)? else { return Ok(true) };
         let order = match range {
             KeyRange::After(key) => PlaceOrder::After(key.map(place_key)),
             KeyRange::Before(key) => PlaceOrder::Before(key.map(place_key)),
         };
-        self.places(&session, order, &mut |place| {
-            if place.arrival > until || !selection.times.contains(&place.time_ms) {
-                return Ok(visit(KeyedItem::Skipped(stored(place, &[]).key(), 1)));
-            }
-            self.database.event(&session, place, |text| visit(item_of(place, text)))
-        })
+        self.checked(self.database.events(&session, order, selection, &mut |found, text| match found {
+            ScannedPlace::Wanted(place) => visit(item_of(place, text)),
+            ScannedPlace::Skipped(key, cost) => visit(KeyedItem::Skipped(key_of(key), cost)),
+        }))
     }
 
     fn by_arrival(
@@ -141,51 +121,34 @@ impl EventStore for DiskStore<'_> {
         _merge: &mut ArrivalMerge,
         visitor: &mut dyn ArrivalVisitor,
     ) -> StoreResult<()> {
-        let (until, mut done) = (selection.until(), after);
-        let is_wanted = |name: &str| selection.until_of(name).is_some();
-        let is_finished = self.database.scan((after, until), &is_wanted, &mut |event| {
-            match event {
-                ScannedEvent::Wanted(name, place, text) => {
-                    if Some(place.arrival) <= selection.until_of(name) {
-                        visitor.item(name, item_of(place, text));
-                    }
-                    done = place.arrival;
-                }
-                ScannedEvent::Skipped { arrival, .. } => done = arrival,
-                ScannedEvent::Missing => {
-                    visitor.loss(None, done + 1);
-                    return true;
-                }
+        let is_finished = self.database.scan(after, selection, &mut |event| match event {
+            ScannedEvent::Wanted(name, place, text) => {
+                visitor.item(name, item_of(place, text));
+                visitor.advance(place.arrival, 0)
             }
-            visitor.advance(done, 1)
+            ScannedEvent::Skipped { arrival, cost } => visitor.advance(arrival, cost),
+            ScannedEvent::Missing(arrival) => {
+                visitor.loss(None, arrival);
+                visitor.advance(arrival, 1)
+            }
         });
         if self.checked(is_finished)? {
-            visitor.advance(until, 0);
+            visitor.advance(selection.until(), 0);
         }
         Ok(())
     }
 
-    fn is_in_order(&self, _selection: &EventSelection<'_>) -> StoreResult<bool> {
-        let bounds = self.database.bounds();
-        Ok(bounds.disordered <= bounds.removed)
+    fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
+        self.checked(self.database.is_in_order(selection))
     }
 
     fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
-        if walk.queue.is_empty() {
-            self.each_session(&mut |session| {
-                let Some(until) = selection.until_of(&session.name) else { return Ok(()) };
-                let mut rank = session.last_arrival;
-                if rank > until {
-                    let places = self.checked(self.database.places_arrived(&session, (0, until), u32::MAX))?;
-                    rank = places.last().map_or(0, |place| place.arrival);
-                }
-                if rank > walk.rank {
-                    walk.queue.insert(walk.queue.partition_point(|(other, _)| *other < rank), (rank, session.name));
-                    walk.queue.truncate(QUEUE_MAX);
-                }
-                Ok(())
-            })?;
-            walk.queue.reverse();
+        if walk.queue.is_empty() || walk.search.is_some() {
+            walk.search =
+                self.checked(self.database.oldest_sessions(walk.rank, walk.search, &mut walk.queue, selection))?;
+        }
+        if walk.search.is_some() {
+            return Ok(WalkStep::Paused);
         }
         let Some(next) = walk.queue.pop() else { return Ok(WalkStep::End) };
         walk.rank = next.0;
@@ -193,14 +156,18 @@ impl EventStore for DiskStore<'_> {
     }
 
     fn newest(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
-        let mut admits = |name: &str| selection.until_of(name).is_some();
-        let found = self.database.latest_sessions(before, *selection.times.end(), count, &mut admits);
-        let (sessions, reached) = self.checked(found)?;
-        let next = if sessions.len() == count { sessions.last().map(|(rank, _)| *rank) } else { reached };
+        let (sessions, next) = self.checked(self.database.latest_sessions(before, count, selection))?;
         Ok(SessionBatch { sessions, next })
     }
 
-    fn summary(&self, _name: &str, _selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
-        Ok(None)
+    fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
+        let Some(session) = self.find(name)? else { return Ok(Some(MatchSummary::default())) };
+        let Some(count) = self.checked(self.database.count(&session, selection))? else { return Ok(None) };
+        if count == 0 {
+            return Ok(Some(MatchSummary::default()));
+        }
+        let first = self.first_text(&session, PlaceOrder::After(None), selection)?;
+        let latest = self.first_text(&session, PlaceOrder::Before(None), selection)?;
+        Ok(first.zip(latest).map(|(first, latest)| MatchSummary { count, first, latest }))
     }
 }

@@ -40,8 +40,9 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
         })?;
     }
     let (mut parser, mut count) = (Parser::lenient(first.shared.fingerprinter.clone()), 0);
+    let mut label = String::new();
     for step in events.chunks(STEP_EVENTS) {
-        database.keep_up(now_ms)?;
+        database.keep_up()?;
         database.write(|database| {
             for (arrival, directory, session) in step {
                 if is_unused {
@@ -49,7 +50,7 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
                 }
                 let mut result = Ok(false);
                 directory.scan(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
-                    if let Some(event) = parser.parse(stored.raw).ok().as_ref().and_then(incoming) {
+                    if let Some(event) = parser.parse(stored.raw).ok().and_then(|event| incoming(&event, &mut label)) {
                         result = database.append(&event, now_ms);
                     }
                     false

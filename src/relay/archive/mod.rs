@@ -7,6 +7,8 @@
 mod convert;
 mod disk;
 pub(crate) mod import;
+pub(crate) mod label;
+mod removal;
 mod timeline;
 
 use std::collections::VecDeque;
@@ -31,6 +33,7 @@ use crate::relay::replay::{ReadOutcome, read_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
 use disk::DiskStore;
+use removal::{RemovalStep, UnloggedRemoval};
 
 /// How often commits are written through to the disk, and the age limit is checked.
 const TICK_MS: u64 = 1000;
@@ -59,6 +62,12 @@ pub(crate) struct ArchiveWorker {
     reads: VecDeque<(CoreId, CoreId, Box<PageRequest>)>,
     /// The arrival number up to which the owners have been told to drop events.
     expired: u64,
+    removal: RemovalStep,
+    unlogged: [UnloggedRemoval; 3],
+    /// The erasures whose clients wait for the end of the removal, each with its client's core.
+    erasures: Vec<(CoreId, Box<Erasure>)>,
+    /// The bytes of new events, halved at every tick.
+    recent_bytes: u64,
     ticked_ms: u64,
     /// When the thread started or last got a request.
     busy_ms: Option<u64>,
@@ -101,6 +110,10 @@ impl ArchiveWorker {
             first: None,
             reads: VecDeque::new(),
             expired: bounds.removed,
+            removal: RemovalStep::Remove,
+            unlogged: Default::default(),
+            erasures: Vec::new(),
+            recent_bytes: 0,
             ticked_ms: 0,
             busy_ms: None,
             is_untidy: true,
@@ -123,14 +136,15 @@ impl ArchiveWorker {
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
+        self.report_removed(None);
         // This only shortens the next start.
-        while self.database.tidy() == Ok(true) {}
+        while self.database.index_some() == Ok(true) {}
         if let Err(error) = self.database.empty_log() {
             warn!(%error, "the newest events remain in history.db-wal, so keep that file with history.db");
         }
     }
 
-    /// Commits the waiting batches and reads a few pages. Returns whether work is left.
+    /// Commits the waiting batches, takes a step of removal and reads a few pages. Returns whether work is left.
     pub(crate) fn step(&mut self, now_ms: u64, post: &mut ArchivePost<'_>) -> bool {
         if now_ms.abs_diff(self.ticked_ms) >= TICK_MS {
             self.tick(now_ms);
@@ -145,31 +159,37 @@ impl ArchiveWorker {
                 ArchiveRequest::Read(reader, request) => self.reads.push_back((owner, reader, request)),
                 ArchiveRequest::Erase(erasure) => {
                     self.write(std::mem::take(&mut batches), now_ms, post);
-                    self.erase(owner, erasure, post);
+                    self.begin_erasure(owner, erasure, post);
+                }
+                ArchiveRequest::ConfirmErasure(client, erasure) => {
+                    self.erasures.push((client, erasure));
+                    self.resume_removal();
                 }
             }
         }
         self.write(batches, now_ms, post);
+        self.remove_some(now_ms, post);
         self.publish_removed(post);
         for _ in 0..PAGES_PER_STEP {
             let Some((owner, reader, request)) = self.reads.pop_front() else { break };
             self.read(owner, reader, *request, now_ms, post);
         }
         let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(busy_ms) >= TICK_MS;
-        if self.is_untidy && is_quiet {
+        if self.is_untidy && is_quiet && self.removal == RemovalStep::Idle {
             // A failure here loses nothing, and the next write reports its cause.
             self.is_untidy = self.database.tidy() == Ok(true);
+            self.removal = RemovalStep::Sync;
         }
-        !self.reads.is_empty() || (self.is_untidy && is_quiet)
+        !self.reads.is_empty() || self.removal != RemovalStep::Idle || (self.is_untidy && is_quiet)
     }
 
     /// Enforces the age limit, and writes commits through to the disk.
     fn tick(&mut self, now_ms: u64) {
         self.ticked_ms = now_ms;
-        let removed = self.database.bounds().removed;
-        let result = self.database.enforce_limits(now_ms);
+        self.recent_bytes /= 2;
+        let result = self.database.expire_by_age(now_ms);
         let synced = self.database.sync();
-        self.is_untidy |= self.database.bounds().removed > removed;
+        self.resume_removal();
         if let Err(error) = result.and(synced) {
             self.note_outcome(Err(error), now_ms);
         }
@@ -187,7 +207,7 @@ impl ArchiveWorker {
         let mut is_written = false;
         if self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS) {
             let bytes = batches.iter().map(|(_, owned)| owned.batch.bytes_len() as u64).sum();
-            let result = self.database.make_room(bytes).and_then(|()| self.database.keep_up(now_ms)).and_then(|()| {
+            let result = self.database.make_room(bytes).and_then(|()| self.database.keep_up()).and_then(|()| {
                 self.database.write(|database| {
                     batches.iter_mut().map(|(_, batch)| append(database, batch, now_ms)).sum::<HistoryResult<u64>>()
                 })
@@ -196,6 +216,7 @@ impl ArchiveWorker {
                 let bounds = self.database.bounds();
                 self.status.set_committed(bounds.last, bounds.disordered);
                 self.metrics.history_events.add(stored);
+                self.recent_bytes += bytes;
                 (is_written, self.is_untidy) = (true, true);
             }
             self.note_outcome(result.map(drop), now_ms);
@@ -213,7 +234,8 @@ impl ArchiveWorker {
     /// Makes the owners drop from memory what retention has removed.
     fn publish_removed(&mut self, post: &mut ArchivePost<'_>) {
         if let Some(bounds) = self.database.committed_bounds().filter(|bounds| bounds.removed > self.expired) {
-            self.expired = bounds.removed;
+            (self.expired, self.is_untidy) = (bounds.removed, true);
+            self.resume_removal();
             self.shared.owners.every_core().for_each(|owner| post(owner, RelayNotice::Expired(bounds.removed).into()));
         }
     }
@@ -233,18 +255,6 @@ impl ArchiveWorker {
             self.is_failure_logged = true;
             error!(%error, "cannot write history.db, so publishers get 503; check the free space in AEP_DATA_DIR");
         }
-    }
-
-    fn erase(&mut self, owner: CoreId, mut erasure: Box<Erasure>, post: &mut ArchivePost<'_>) {
-        match self.database.erase(&erasure.session) {
-            Ok(was_found) => erasure.was_found = was_found,
-            Err(error) => {
-                erasure.has_failed = true;
-                error!(%error, "cannot erase a session from history.db completely; repeat the request");
-            }
-        }
-        self.is_untidy = true;
-        post(owner, RelayNotice::Archive(ArchiveMail::Erased(erasure)).into());
     }
 
     fn read(&mut self, owner: CoreId, reader: CoreId, request: PageRequest, now_ms: u64, post: &mut ArchivePost<'_>) {
@@ -276,7 +286,7 @@ impl ArchiveWorker {
 
     #[cfg(test)]
     pub(crate) fn waiting_requests(&self) -> usize {
-        self.requests.len() + self.reads.len()
+        self.requests.len() + self.reads.len() + self.erasures.len()
     }
 
     #[cfg(test)]
@@ -304,9 +314,9 @@ fn append(database: &mut HistoryDatabase, owned: &mut OwnedBatch, now_ms: u64) -
     owned.arrival = database.bounds().last;
     // Only the database decides what is a duplicate. Otherwise memory could lack an event that the disk has.
     owned.batch.make_fingerprints_unique(owned.arrival);
-    let mut stored = 0;
+    let (mut stored, mut label) = (0, String::new());
     for (index, event) in (0..).zip(owned.batch.events()) {
-        match incoming(&event) {
+        match incoming(&event, &mut label) {
             Some(event) if database.append(&event, now_ms)? => stored += 1,
             Some(_) => owned.stored_before.push(index),
             None => database.skip_to(database.bounds().last + 1),
@@ -315,14 +325,15 @@ fn append(database: &mut HistoryDatabase, owned: &mut OwnedBatch, now_ms: u64) -
     Ok(stored)
 }
 
-/// Returns what is stored of an event, or `None` if it has no session.
-fn incoming<'a>(event: &Event<'a>) -> Option<IncomingEvent<'a>> {
+/// Returns what is stored of an event, or `None` if it has no session. `label` is a buffer.
+fn incoming<'a>(event: &Event<'a>, label: &'a mut String) -> Option<IncomingEvent<'a>> {
     // The key is fixed, because later processes compare the hashes. Only events of one session are compared, and a
     // client that may publish to a session can already suppress an event by using its id first.
     let mut identity = SipHasher13::new();
     identity.write(&(event.source().len() as u64).to_le_bytes());
     identity.write(event.source().as_bytes());
     identity.write(event.id().as_bytes());
+    label::write_label(event, label);
     Some(IncomingEvent {
         session: event.session()?,
         // A command's `agent` names its sender, not the session's agent.
@@ -330,6 +341,8 @@ fn incoming<'a>(event: &Event<'a>) -> Option<IncomingEvent<'a>> {
         position: event.position().map(convert::placement_of),
         identity: identity.finish().cast_signed(),
         time_ms: event.time_ms(),
+        label,
+        outline: event.outline().pack(),
         json: event.raw(),
     })
 }

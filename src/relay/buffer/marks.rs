@@ -95,8 +95,15 @@ impl Marks {
     }
 
     /// Returns these marks with `arrival` as the highest arrival number that the session has lost.
+    #[cfg(feature = "cluster")]
     pub(crate) fn with_evicted_arrival(self, arrival: u64) -> Self {
         Self { evicted_arrival: arrival, ..self }
+    }
+
+    /// Returns these marks after the loss of the event with this key.
+    pub(crate) fn with_evicted(mut self, key: Key, sequenced: bool) -> Self {
+        self.on_evicted(key, sequenced);
+        self
     }
 
     pub(super) fn on_admitted(&mut self, position: Option<Position>) {

@@ -81,6 +81,22 @@ impl Outline {
     /// An outline without information, so the event must be parsed.
     pub const NONE: Self = Self { kind_start: 0, kind_bytes: 0, capture: Capture::Full };
 
+    /// Returns the outline as the number that `history.db` stores, or 0 if it does not fit.
+    pub(crate) fn pack(self) -> u32 {
+        let fits = self.kind_start < 1 << 22 && (1..1 << 8).contains(&self.kind_bytes);
+        if fits { self.kind_start << 10 | self.kind_bytes << 2 | self.capture as u32 } else { 0 }
+    }
+
+    /// Reverses [`Outline::pack`].
+    pub(crate) fn unpack(packed: u32) -> Self {
+        let capture = [Capture::None, Capture::Metadata, Capture::Redacted, Capture::Full][packed as usize % 4];
+        if packed == 0 {
+            Self::NONE
+        } else {
+            Self { kind_start: packed >> 10, kind_bytes: packed >> 2 & 0xff, capture }
+        }
+    }
+
     /// Returns the event's type from its bytes `raw`, or `None` if the event must be parsed to get it.
     #[must_use]
     pub fn kind<'a>(&self, raw: &'a [u8]) -> Option<&'a str> {
@@ -196,7 +212,8 @@ impl<'a> Event<'a> {
 
     /// Returns `time` in milliseconds since 1970, or 0 if it is missing or invalid. This searches the JSON text.
     pub(crate) fn time_ms(&self) -> i64 {
-        let time = json::value_at(self.raw, 0).and_then(|event| event.member("time")?.string());
+        let event = json::Value { kind: json::Kind::Object, text: self.raw, start: 0 };
+        let time = event.member("time").and_then(json::Value::string);
         time.and_then(|time| rfc3339::unix_ms(&time)).unwrap_or(0)
     }
 

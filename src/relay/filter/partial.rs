@@ -1,5 +1,7 @@
 //! Applies a filter to a group of events of which only some attributes are known, as in an index.
 
+use std::sync::Arc;
+
 use super::grants::GrantEntry;
 use super::{CAPTURES_ALL, Filter, SEVERITIES_ALL, contains_text};
 use crate::relay::event::Attribute;
@@ -10,6 +12,8 @@ pub(crate) struct KnownAttributes<'a> {
     pub(crate) session: Option<&'a str>,
     pub(crate) kind: Option<&'a str>,
     pub(crate) agent: Option<&'a str>,
+    /// `Severity as u8` and `Capture as u8`.
+    pub(crate) levels: Option<(u8, u8)>,
 }
 
 /// Which events of a group match. The order makes `min` a conjunction and `max` a disjunction.
@@ -29,10 +33,14 @@ impl GroupMatch {
 impl Filter {
     /// Returns which events with these attributes satisfy the filter and its grants.
     pub(crate) fn matches_group(&self, known: KnownAttributes<'_>) -> GroupMatch {
-        let has_other_rules = self.severities != SEVERITIES_ALL
-            || self.captures != CAPTURES_ALL
-            || self.epochs.is_some()
-            || !self.extensions.is_empty();
+        let levels = match known.levels {
+            Some((severity, capture)) if self.severities >> severity & self.captures >> capture & 1 == 0 => {
+                GroupMatch::None
+            }
+            None if self.severities != SEVERITIES_ALL || self.captures != CAPTURES_ALL => GroupMatch::Unknown,
+            _ => GroupMatch::All,
+        };
+        let has_other_rules = self.epochs.is_some() || !self.extensions.is_empty();
         let others = if has_other_rules { GroupMatch::Unknown } else { GroupMatch::All };
         let kind = self.kinds.as_ref().map(|any| GroupMatch::of(known.kind, |kind| any.contains(kind)));
         let texts = self.texts.iter().map(|(attribute, any)| {
@@ -46,7 +54,16 @@ impl Filter {
         let granted = self.grants.as_ref().map(|grants| {
             grants.entries().iter().map(|entry| match_grant(entry, known)).max().unwrap_or(GroupMatch::None)
         });
-        texts.chain(kind).chain(granted).fold(others, GroupMatch::min)
+        texts.chain(kind).chain(granted).fold(others.min(levels), GroupMatch::min)
+    }
+
+    /// Returns lists of names and of prefixes that cover every session which can match, unless any session can.
+    pub(crate) fn session_rules(&self) -> Option<Vec<[&[Arc<str>]; 2]>> {
+        if let Some(names) = self.texts(Attribute::Session) {
+            return Some(vec![[names, &[]]]);
+        }
+        let entries = self.grants.as_ref()?.entries().iter();
+        entries.map(|entry| entry.sessions.as_ref().map(|any| [any.exact(), any.prefixes()])).collect()
     }
 }
 

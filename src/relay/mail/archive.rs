@@ -47,6 +47,8 @@ impl ArchiveStatus {
 pub(crate) enum ArchiveRequest {
     Write(Box<OwnedBatch>),
     Erase(Box<Erasure>),
+    /// Answer the client on the given core once the files no longer hold the erased session.
+    ConfirmErasure(CoreId, Box<Erasure>),
     /// Read a page for a client on the given core.
     Read(CoreId, Box<PageRequest>),
 }
@@ -59,6 +61,6 @@ pub enum ArchiveMail {
     Written(Vec<Box<OwnedBatch>>),
     /// To the owner: its oldest unanswered batches, none of which was stored.
     NotWritten(Vec<Box<OwnedBatch>>),
-    /// To the owner: its oldest unanswered request, an erasure, with the result on disk.
+    /// To the owner: its oldest unanswered request, an erasure. Unless it has failed, no read finds the session now.
     Erased(Box<Erasure>),
 }

@@ -5,6 +5,7 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 
 use crate::base::footprint;
+use crate::store::history::OldestSearch;
 
 /// The progress of a walk over sessions, the least recently written first.
 #[derive(Debug, Default)]
@@ -13,6 +14,8 @@ pub(crate) struct RecencyWalk {
     pub(crate) rank: u64,
     /// The rank and name of a few sessions that were found ahead, the next one last.
     pub(crate) queue: Vec<(u64, Arc<str>)>,
+    /// Set while `history.db` is still filling `queue`.
+    pub(crate) search: Option<OldestSearch>,
     /// The slot of the session that had `rank`.
     pub(crate) slot: u32,
     /// The slots of the visited sessions, for a store in which a write moves a session ahead of the walk again.

@@ -43,6 +43,7 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::directory::{Directory, SessionId};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
+use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::cluster::ClusterLink;
 use crate::relay::mail::erase::Erasure;
 use crate::relay::mail::notice::RelayNotice;
@@ -447,7 +448,12 @@ impl Owner {
         if let Some(sender) = &self.erasure_sender {
             let _already_told = sender.try_send(());
         }
-        sent.push_back((from, RelayNotice::Erased(erasure).into()));
+        match &self.archive {
+            Some(archive) if !erasure.has_failed => {
+                archive.send(self.core, ArchiveRequest::ConfirmErasure(from, erasure))
+            }
+            _ => sent.push_back((from, RelayNotice::Erased(erasure).into())),
+        }
     }
 
     fn publish_state(&self) {

@@ -113,7 +113,7 @@ impl<'a> ArrivalCheck<'a> {
             grants.restrict(&mut granted, &mut Capture::Full);
         }
         let granted = EventSelection { filter: &granted, ..self.selection.clone() };
-        self.store.losses(self.floor.lowest, &mut |name, facts| {
+        self.store.losses(self.floor.lowest, &granted, &mut |name, facts| {
             !has_lost(name, facts) || granted.until_of(name).is_none() || visit(name, facts)
         })
     }

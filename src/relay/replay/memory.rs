@@ -51,7 +51,12 @@ impl EventStore for MemoryStore<'_> {
         if (self.may_serve)(name, need) { self.session(name) } else { Err(StoreMiss) }
     }
 
-    fn losses(&self, after: u64, visit: &mut dyn FnMut(&str, &SessionFacts) -> bool) -> StoreResult<()> {
+    fn losses(
+        &self,
+        after: u64,
+        _: &EventSelection<'_>,
+        visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
+    ) -> StoreResult<()> {
         let mut lossy =
             self.changed(after, Bound::Unbounded).filter(|(_, kept)| kept.marks().evicted_arrival() > after);
         let _visited_all = lossy.all(|(name, kept)| visit(name, &facts_of(self.directory, &kept)));

@@ -188,9 +188,14 @@ pub(crate) trait EventStore {
         self.session(name)
     }
 
-    /// Visits at least the sessions that have lost an event above the arrival number `after`, until `visit` returns
-    /// false.
-    fn losses(&self, after: u64, visit: &mut dyn FnMut(&str, &SessionFacts) -> bool) -> StoreResult<()>;
+    /// Visits at least the wanted sessions that have lost an event above the arrival number `after`, until `visit`
+    /// returns false.
+    fn losses(
+        &self,
+        after: u64,
+        selection: &EventSelection<'_>,
+        visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
+    ) -> StoreResult<()>;
 
     /// Visits a session's events by key, until `visit` returns false. Returns whether it reached the end.
     fn by_position(

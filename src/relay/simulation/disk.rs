@@ -171,3 +171,30 @@ fn an_agent_that_falls_behind_while_its_command_is_being_stored_gets_the_command
     let received = String::from_utf8_lossy(&machine.socket(agent).unwrap().received);
     assert_eq!([first, second, command].map(|text| received.matches(&text).count()), [1, 1, 1]);
 }
+
+#[test]
+fn a_session_takes_new_events_while_its_old_ones_are_being_erased() {
+    let mut random = Random(1);
+    let mut machine = relays(2, &Limits::default(), &mut random);
+    let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+    let event = |seq: usize| {
+        let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
+        format!(r#"{{{envelope},"id":"e{seq}","session":"s","seq":{seq}}}"#)
+    };
+    (0..400).for_each(|seq| _ = machine.connect(0, publish(event(seq).into())));
+    machine.rest(&mut random);
+    let eraser = machine.connect(1, SimRequest::new("DELETE /history?session=s", ""));
+    while !disk.borrow_mut().worker.database().is_erasing() {
+        (0..2).for_each(|core| machine.turn(core, &mut random));
+    }
+    let publisher = machine.connect(0, publish(event(0).into()));
+    while machine.socket(publisher).unwrap().answers.is_empty() {
+        (0..2).for_each(|core| machine.turn(core, &mut random));
+    }
+    assert!(machine.socket(eraser).unwrap().answers.is_empty(), "the publisher waited for the erasure");
+    machine.rest(&mut random);
+    assert_eq!([publisher, eraser].map(|client| machine.socket(client).unwrap().answers[0].status), [202, 200]);
+    let stream = machine.connect(0, SimRequest::new("GET /stream?from=all", ""));
+    machine.rest(&mut random);
+    assert_eq!(String::from_utf8_lossy(&machine.socket(stream).unwrap().received).matches("data:").count(), 1);
+}

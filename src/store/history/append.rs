@@ -2,9 +2,10 @@
 
 use rusqlite::params;
 
+use super::HistoryDatabase;
 use super::checksum::{SegmentRowHead, text_sum};
+use super::chunks::ChunkEntry;
 use super::rows::{EventPlace, HistoryResult, IncomingEvent};
-use super::{HistoryDatabase, index};
 
 /// The bytes that an event takes in its segment in addition to its JSON text.
 pub(super) const ROW_BYTES: u64 = 48;
@@ -17,24 +18,43 @@ impl HistoryDatabase {
         if !self.unindexed.contains_key(event.session) {
             self.open_session(event, arrival)?;
         }
+        if self.is_duplicate(event)? {
+            self.skip_to(arrival);
+            return Ok(false);
+        }
         self.rotate_segment(arrival, now_ms)?;
+        self.rotate_chunk()?;
         let (Some(open), Some(segment)) = (self.unindexed.get_mut(event.session), self.segments.values().next_back())
         else {
             unreachable!("the session and the segment have just been opened");
         };
-        if index::is_duplicate(&self.connection, open, event, self.bounds.removed)? {
-            self.skip_to(arrival);
-            return Ok(false);
-        }
         let (session, is_sequenced) = (open.session(), event.position.is_some());
         let placement @ (epoch, seq) = event.position.unwrap_or(session.highest);
-        let IncomingEvent { identity, time_ms, json, .. } = *event;
-        let place = EventPlace { placement, arrival, is_sequenced, identity, time_ms };
-        let head = SegmentRowHead { session: session.id, place, distance: arrival.wrapping_sub(self.last_stored) };
+        let IncomingEvent { identity, time_ms, outline, json, .. } = *event;
+        let label = self.labels.number(event.label);
+        let place = EventPlace { placement, arrival, is_sequenced, identity, time_ms, label };
+        let head =
+            SegmentRowHead { session: session.id, place, distance: arrival.wrapping_sub(self.last_stored), outline };
         let [number, id, distance] = [arrival, head.session, head.distance].map(u64::cast_signed);
         let sums = (head.sum(), text_sum(json));
-        let values = params![number, id, epoch, seq, is_sequenced, identity, time_ms, distance, sums.0, sums.1, json];
+        let values = params![
+            number,
+            id,
+            epoch,
+            seq,
+            is_sequenced,
+            identity,
+            time_ms,
+            distance,
+            label,
+            outline,
+            sums.0,
+            sums.1,
+            json
+        ];
         self.connection.prepare_cached(&segment.insert)?.execute(values)?;
+        self.chunk.add(ChunkEntry { arrival, session: head.session, label }, time_ms);
+        self.labels.on_waiting(label);
         if !open.add(place) {
             self.bounds.disordered = arrival;
         }
@@ -56,7 +76,7 @@ impl HistoryDatabase {
 
     /// Records that events up to `arrival` may be missing, although retention has not removed them.
     pub(crate) fn record_loss(&mut self, arrival: u64) {
-        self.bounds.erased = self.bounds.erased.max(arrival);
+        self.bounds.unattributed = self.bounds.unattributed.max(arrival);
         self.has_unsaved_bounds = true;
     }
 }

@@ -1,109 +1,185 @@
 //! Erases a session, so that neither its events nor its name remain in the database or its write-ahead log.
 //!
-//! `secure_delete` alone is not enough: when SQLite moves rows between pages, it leaves copies in their unused space.
-//! Rows of a segment never move, because they are only appended, and overwritten with zeros of the same length. The
-//! rows of `session` do move, so that table is rebuilt.
+//! One commit deletes the session's row, which hides it from every query, and records the rest of the work in the table
+//! `erasure`. Later events of the same name begin a session with another id. The old events are then overwritten in steps.
+//!
+//! `secure_delete` alone is not enough: when SQLite moves rows between pages, it leaves copies in their unused space. Rows
+//! of a retained segment never move, because they are only appended, and overwritten with zeros of the same length.
 
-use rusqlite::params;
+use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
+use super::blocks::IndexBlock;
 use super::checksum::ERASED_SUM;
-use super::read::PlaceOrder;
-use super::rows::{HistoryResult, StoredSession};
+use super::rows::{HistoryResult, PlaceOrder, RemovalCause, RemovedAmount, unsigned};
+use super::schema::PAGE_BYTES;
+use super::upkeep::STEP_BYTES;
 
-/// The events that one commit overwrites, which limits the growth of the write-ahead log.
-const STEP_EVENTS: u32 = if cfg!(test) { 3 } else { 512 };
-/// A commit also ends once it has overwritten this many bytes of events.
-const STEP_EVENT_BYTES: i64 = 2 << 20;
-/// The columns of an erased event. The parameter is [`ERASED_SUM`].
-const ZEROED: &str = "json = zeroblob(length(json)), text_sum = ?2";
-/// How many failed erasures are remembered.
+/// How many unconfirmed erasures are remembered.
 const HALF_ERASED_MAX: usize = 16;
 
+/// An unfinished row of `erasure`.
+#[derive(Debug, Clone, Copy)]
+struct PendingErasure {
+    session: u64,
+    /// The events that have not been found yet. If the index lacks some, the segments are searched.
+    remaining: u64,
+    /// The arrival number that this search has reached.
+    searched: u64,
+    last_arrival: u64,
+}
+
 impl HistoryDatabase {
-    /// Erases a session. Returns whether it had stored events. After an error, part of it may be left.
-    pub(crate) fn erase(&mut self, name: &str) -> HistoryResult<bool> {
+    /// Hides a session from all queries. Returns whether it had stored events. They stay in the files while
+    /// [`HistoryDatabase::is_erasing`].
+    pub(crate) fn begin_erasure(&mut self, name: &str) -> HistoryResult<bool> {
         let session = self.read(|database| database.session(name))?;
-        let is_repeated = self.half_erased.extract_if(.., |other| **other == *name).count() > 0;
-        if session.is_none() && !self.has_remains {
-            return Ok(is_repeated);
-        }
-        self.has_remains = true;
-        let had_events = is_repeated || session.as_ref().is_some_and(|session| session.events > 0);
-        let result = self.erase_stored(name, session.as_ref());
-        if result.is_ok() {
-            self.has_remains = false;
-        } else if had_events {
-            self.half_erased.insert(0, name.into());
-            self.half_erased.truncate(HALF_ERASED_MAX);
-        }
-        result.map(|()| had_events)
-    }
-
-    fn erase_stored(&mut self, name: &str, session: Option<&StoredSession>) -> HistoryResult<()> {
-        match session {
-            Some(session) => self.overwrite_events(session)?,
-            // While a backup is reading, a repeated request fails here, before it costs anything.
-            None => self.empty_log()?,
-        }
-        self.free_log();
-        self.write(|database| {
-            if let Some(session) = session {
+        // The name of a session that retention has removed may be left too.
+        if session.is_some() || self.has_remains {
+            self.remove(|database| {
                 database.index_session(name)?;
-                database.connection.execute("DELETE FROM place WHERE session = ?1", [session.id.cast_signed()])?;
-                database.connection.execute("DELETE FROM session WHERE id = ?1", [session.id.cast_signed()])?;
-            }
-            database.names.get_mut().clear();
-            // The name of a session that retention has removed may be left too.
-            Ok(database.connection.execute_batch(
-                "CREATE TABLE remaining AS SELECT * FROM session;
-                 DELETE FROM session;
-                 INSERT INTO session SELECT * FROM remaining;
-                 DROP TABLE remaining;",
-            )?)
-        })?;
-        self.empty_log()
-    }
-
-    fn overwrite_events(&mut self, session: &StoredSession) -> HistoryResult<()> {
-        let (mut done, mut overwritten) = (None, 0);
-        loop {
-            self.free_log();
-            done = self.write(|database| {
-                database.record_loss(session.last_arrival);
-                let places = database.places(session, PlaceOrder::After(done), STEP_EVENTS)?;
-                let mut bytes = 0;
-                for place in &places {
-                    let Some((first, _)) = database.segments.range(..=place.arrival).next_back() else { continue };
-                    // A damaged index must not erase another event, and one damaged column must not save this one.
-                    let condition = "arrival = ?1 AND (session = ?3 OR identity = ?4)";
-                    let update = format!("UPDATE event_{first} SET {ZEROED} WHERE {condition}");
-                    let values =
-                        params![place.arrival.cast_signed(), ERASED_SUM, session.id.cast_signed(), place.identity];
-                    overwritten += database.connection.prepare_cached(&update)?.execute(values)? as u64;
-                    let select = format!("SELECT coalesce(sum(length(json)), 0) FROM event_{first} WHERE arrival = ?1");
-                    let mut select = database.connection.prepare_cached(&select)?;
-                    bytes += select.query_row([place.arrival.cast_signed()], |row| row.get::<_, i64>(0))?;
-                    if bytes >= STEP_EVENT_BYTES {
-                        return Ok(Some(place.key()));
-                    }
+                if let Some(session) = database.session_row(name)? {
+                    let values = [session.id, session.digest.events(), session.last_arrival()].map(u64::cast_signed);
+                    database.connection.execute("REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3)", values)?;
+                    database.forget_session(&session)?;
                 }
-                Ok(places.last().map(|place| place.key()))
+                database.needs_scrub = true;
+                Ok(())
             })?;
-            if done.is_none() {
-                return if overwritten == session.events { Ok(()) } else { self.overwrite_unlisted(session) };
-            }
+            self.cache.get_mut().clear();
+            (self.has_remains, self.has_remains_in_log) = (false, true);
         }
+        let is_repeated = self.half_erased.extract_if(.., |other| **other == *name).count() > 0;
+        Ok(is_repeated || session.is_some_and(|session| session.has_events()))
     }
 
-    /// Searches every segment for the events of a session whose index is damaged.
-    fn overwrite_unlisted(&mut self, session: &StoredSession) -> HistoryResult<()> {
-        for first in self.segments.keys().copied().collect::<Vec<_>>() {
-            self.free_log();
-            let update = format!("UPDATE event_{first} SET {ZEROED} WHERE session = ?1");
-            let values = params![session.id.cast_signed(), ERASED_SUM];
-            self.write(|database| Ok(database.connection.execute(&update, values)?))?;
+    /// Returns whether [`HistoryDatabase::remove_some`] has work left for an erasure.
+    pub(crate) fn is_erasing(&self) -> bool {
+        self.needs_scrub || self.scrub.is_some()
+    }
+
+    /// Takes the last step of the erasures, once nothing else is left of them.
+    pub(crate) fn finish_erasures(&mut self) -> HistoryResult<()> {
+        if self.has_remains_in_log && !self.is_erasing() {
+            self.empty_log()?;
+            self.has_remains_in_log = false;
         }
         Ok(())
+    }
+
+    /// Makes the next erasure of a session report its events again, because the client was told to repeat this one.
+    pub(crate) fn expect_repeated_erasure(&mut self, name: &str) {
+        self.half_erased.insert(0, name.into());
+        self.half_erased.truncate(HALF_ERASED_MAX);
+    }
+
+    /// Returns whether the session with this id was erased. Its row in `erasure` stays until its events expire.
+    pub(super) fn is_erased(&self, id: u64) -> rusqlite::Result<bool> {
+        self.connection.prepare_cached("SELECT 1 FROM erasure WHERE session = ?1")?.exists([id.cast_signed()])
+    }
+
+    /// Deletes the rows of the finished erasures whose events have expired.
+    pub(super) fn forget_erasures(&self) -> rusqlite::Result<()> {
+        let delete = "DELETE FROM erasure WHERE remaining IS NULL AND last_arrival <= ?1";
+        self.connection.prepare_cached(delete)?.execute([self.bounds.removed.cast_signed()]).map(drop)
+    }
+
+    /// Overwrites some events of an erased session. Returns whether there was work.
+    pub(super) fn overwrite_some(&mut self) -> HistoryResult<bool> {
+        let select = "SELECT session, remaining, searched, last_arrival FROM erasure WHERE remaining IS NOT NULL";
+        let pending = self.connection.prepare_cached(select)?.query_row([], |row| {
+            let number = |column| unsigned(row, column);
+            Ok(PendingErasure {
+                session: number(0)?,
+                remaining: number(1)?,
+                searched: number(2)?,
+                last_arrival: number(3)?,
+            })
+        });
+        let Some(mut erasure) = pending.optional()? else { return Ok(false) };
+        let amount = self.remove(|database| {
+            let amount = match database.first_block(erasure.session, PlaceOrder::After(None))? {
+                Some(block) => Some(database.overwrite_listed(&mut erasure, &block)?),
+                None if erasure.remaining == 0 || erasure.searched >= erasure.last_arrival => None,
+                None => Some(database.overwrite_unlisted(&mut erasure)?),
+            };
+            let values = [Some(erasure.session), amount.map(|_| erasure.remaining), Some(erasure.searched)];
+            let update = "UPDATE erasure SET remaining = ?2, searched = ?3 WHERE session = ?1";
+            database.connection.prepare_cached(update)?.execute(values.map(|value| value.map(u64::cast_signed)))?;
+            database.forget_erasures()?;
+            Ok(amount.unwrap_or_default())
+        })?;
+        self.count_removal(RemovalCause::Erasure, amount);
+        Ok(true)
+    }
+
+    fn overwrite_listed(
+        &mut self,
+        erasure: &mut PendingErasure,
+        block: &IndexBlock,
+    ) -> rusqlite::Result<RemovedAmount> {
+        let mut places = self.take_block(erasure.session, block)?;
+        let (mut amount, mut other_bytes, mut previous) = (RemovedAmount::default(), 0, 0);
+        while amount.bytes + other_bytes < STEP_BYTES
+            && let Some(place) = places.pop()
+        {
+            // An expired event goes with its segment, for which the erasure waits.
+            let mut found = 1;
+            if place.arrival > self.bounds.removed {
+                let own = self.overwrite(erasure.session, place.arrival, Some(place.identity))?;
+                (amount, found) = (amount + own, own.events);
+                // The rows of other sessions on the same page are written too.
+                let between = place.arrival.abs_diff(previous).saturating_sub(1);
+                other_bytes += PAGE_BYTES.min(between.saturating_mul(own.bytes));
+                previous = place.arrival;
+            }
+            erasure.remaining = erasure.remaining.wrapping_sub(found);
+            self.labels.on_removed(place.label);
+        }
+        self.put_blocks(erasure.session, &places)?;
+        Ok(amount)
+    }
+
+    /// Continues the search for the events of a session whose index is damaged.
+    fn overwrite_unlisted(&self, erasure: &mut PendingErasure) -> rusqlite::Result<RemovedAmount> {
+        let next = erasure.searched.max(self.bounds.removed) + 1;
+        let mut amount = RemovedAmount::default();
+        erasure.searched = self.segments.keys().find(|first| **first > next).map_or(u64::MAX, |first| first - 1);
+        if let Some((first, _)) = self.segments.range(..=next).next_back() {
+            for (arrival, _) in self.step_of_rows(*first, next.cast_signed())? {
+                erasure.searched = arrival.cast_unsigned();
+                amount = amount + self.overwrite(erasure.session, erasure.searched, None)?;
+            }
+        }
+        Ok(amount)
+    }
+
+    fn overwrite(&self, session: u64, arrival: u64, identity: Option<i64>) -> rusqlite::Result<RemovedAmount> {
+        let Some((first, _)) = self.segments.range(..=arrival).next_back() else { return Ok(RemovedAmount::default()) };
+        // A damaged index must not erase another event, and one damaged column must not save this one.
+        let update = format!(
+            "UPDATE event_{first} SET json = zeroblob(length(json)), text_sum = ?2 \
+             WHERE arrival = ?1 AND (session = ?3 OR identity = ?4) AND json != zeroblob(length(json))"
+        );
+        let values = params![arrival.cast_signed(), ERASED_SUM, session.cast_signed(), identity];
+        if self.connection.prepare_cached(&update)?.execute(values)? == 0 {
+            return Ok(RemovedAmount::default());
+        }
+        let select = format!("SELECT length(json) FROM event_{first} WHERE arrival = ?1");
+        let bytes =
+            self.connection.prepare_cached(&select)?.query_row([arrival.cast_signed()], |row| unsigned(row, 0))?;
+        Ok(RemovedAmount { events: 1, bytes })
+    }
+
+    /// Takes all steps of an erasure.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn erase(&mut self, name: &str) -> HistoryResult<bool> {
+        let had_events = self.begin_erasure(name)?;
+        while self.remove_some()? {}
+        let result = self.finish_erasures();
+        if result.is_err() && had_events {
+            self.expect_repeated_erasure(name);
+        }
+        result.map(|()| had_events)
     }
 }

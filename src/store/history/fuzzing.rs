@@ -5,6 +5,9 @@
 //! |---|---|
 //! | `a SESSION POSITION TEXT…` | Appends an event |
 //! | `e SESSION` | Erases a session |
+//! | `b SESSION` | Begins an erasure |
+//! | `x TIME` | Lets time pass, and only marks events as expired |
+//! | `s` | Takes one step of removal |
 //! | `w TIME` | Lets time pass, and applies retention |
 //! | `i` | Updates the index |
 //! | `r` | Restarts after a crash |
@@ -15,13 +18,26 @@ use std::time::Duration;
 use rusqlite::types::Value;
 use rusqlite::{Connection, params_from_iter};
 
+use super::query::EveryEvent;
 use super::{
-    DataDirectory, HistoryDatabase, HistoryResult, IncomingEvent, PlaceOrder, RetentionLimits, ScannedEvent,
-    StoredText, schema,
+    HistoryDatabase, HistoryResult, IncomingEvent, PlaceOrder, RetentionLimits, ScannedEvent, ScannedPlace, StoredText,
 };
 
 const LIMITS: RetentionLimits = RetentionLimits { bytes: 1 << 30, age: Duration::from_millis(640) };
 const SESSIONS: [&str; 3] = ["s0", "s1", "s2"];
+const TABLES: [&str; 11] = [
+    "state",
+    "segment",
+    "session",
+    "block",
+    "block_content",
+    "chunk",
+    "chunk_content",
+    "name",
+    "zone",
+    "label",
+    "erasure",
+];
 const OPERATIONS_MAX: usize = 48;
 
 /// A database, and a record of what was done to it.
@@ -37,9 +53,7 @@ struct FuzzedHistory {
 /// Checks that an intact database returns exactly the retained events, that damage to an event is reported, and that no
 /// damage makes the database return a changed text, panic or hang.
 pub fn fuzz_stored_history(input: &[u8]) {
-    let connection = Connection::open_in_memory().expect("SQLite opens a database in memory");
-    schema::prepare(&connection, 0, LIMITS.log_bytes()).expect("the schema is valid");
-    let database = HistoryDatabase::new(connection, DataDirectory::placeholder(), LIMITS);
+    let database = HistoryDatabase::in_memory(LIMITS);
     let mut history = FuzzedHistory { database, appended: Vec::new(), now_ms: 0, is_damaged: false };
     let mut lines = input.split(|byte| *byte == b'\n').take(OPERATIONS_MAX);
     let result = lines.try_for_each(|line| history.apply(line)).and_then(|()| history.check());
@@ -55,19 +69,34 @@ impl FuzzedHistory {
                 let seq = if position == u8::MAX { i64::MAX } else { i64::from(position % 64) };
                 let position = (position != b'-').then_some((i64::from(position / 64), seq));
                 let (session, identity) = (name(session), self.appended.len() as i64);
-                let event = IncomingEvent { session, agent: 1, position, identity, time_ms: seq, json };
+                let event = IncomingEvent {
+                    session,
+                    agent: 1,
+                    position,
+                    identity,
+                    time_ms: seq,
+                    label: name(json[0]),
+                    outline: 1,
+                    json,
+                };
                 self.appended.push((json.to_vec(), Some(session)));
-                self.database.keep_up(self.now_ms)?;
+                self.database.keep_up()?;
                 self.database.write(|database| database.append(&event, self.now_ms))?;
             }
-            [b'e', session, ..] => {
-                self.database.erase(name(session))?;
+            [kind @ (b'e' | b'b'), session, ..] => {
+                let erase = if kind == b'e' { HistoryDatabase::erase } else { HistoryDatabase::begin_erasure };
+                erase(&mut self.database, name(session))?;
                 self.appended.iter_mut().for_each(|(_, of)| *of = of.filter(|of| *of != name(session)));
             }
             [b'w', time, ..] => {
                 self.now_ms += 4 * u64::from(time);
                 self.database.enforce_limits(self.now_ms)?;
             }
+            [b'x', time, ..] => {
+                self.now_ms += 4 * u64::from(time);
+                self.database.expire_by_age(self.now_ms)?;
+            }
+            [b's', ..] => _ = self.database.remove_some()?,
             [b'i', ..] => while self.database.tidy()? {},
             [b'r', ..] => self.database.load()?,
             [b'd', table, row, column, bit, ..] => self.damage([table, row, column, bit].map(usize::from))?,
@@ -79,10 +108,11 @@ impl FuzzedHistory {
     fn damage(&mut self, [table, row, column, bit]: [usize; 4]) -> HistoryResult<()> {
         self.check()?;
         let segments = self.database.segments.keys().map(|first| format!("event_{first}"));
-        let tables: Vec<_> = segments.chain(["state", "segment", "session", "place"].map(String::from)).collect();
+        let tables: Vec<_> = segments.chain(TABLES.map(String::from)).collect();
         let (table, was_damaged) = (&tables[table % tables.len()], std::mem::replace(&mut self.is_damaged, true));
         damage_row(&self.database.connection, table, row, column, bit)?;
-        // Only the events have checksums, and two changes can cancel out in a short one.
+        self.database.cache.get_mut().clear();
+        // Two changes can cancel out in a short checksum.
         if table.starts_with("event_") && !was_damaged {
             let is_complete = self.scan()? == self.retained(|_| true);
             assert!(is_complete || self.database.take_damage(), "an event was lost without a report");
@@ -98,14 +128,14 @@ impl FuzzedHistory {
 
     /// Returns the identity of an event that was read as intact, and checks its text.
     fn verified(&self, identity: i64, text: StoredText<'_>) -> Option<i64> {
-        let StoredText::Intact(text) = text else { return None };
+        let StoredText::Intact(text, _) = text else { return None };
         assert_eq!(text, self.appended[identity as usize].0, "a changed text was read as intact");
         Some(identity)
     }
 
     fn scan(&self) -> HistoryResult<Vec<i64>> {
         let mut found = Vec::new();
-        self.database.scan((0, u64::MAX), &|_| true, &mut |event| {
+        self.database.scan(0, &EveryEvent, &mut |event| {
             if let ScannedEvent::Wanted(_, place, text) = event {
                 found.extend(self.verified(place.identity, text));
             }
@@ -118,14 +148,17 @@ impl FuzzedHistory {
     fn check(&mut self) -> HistoryResult<()> {
         self.database.refresh()?;
         assert!(self.scan()? == self.retained(|_| true) || self.is_damaged, "the scan returns the wrong events");
-        let (listed, _) = self.database.latest_sessions(u64::MAX, i64::MAX, SESSIONS.len(), &mut |_| true)?;
+        let (listed, _) = self.database.latest_sessions(u64::MAX, SESSIONS.len(), &EveryEvent)?;
         for name in SESSIONS {
             let (mut found, mut count) = (Vec::new(), 0);
             if let Some(session) = self.database.session(name)? {
-                count = session.events;
-                for place in self.database.places(&session, PlaceOrder::After(None), u32::MAX)? {
-                    found.extend(self.database.event(&session, place, |text| self.verified(place.identity, text))?);
-                }
+                count = self.database.count(&session, &EveryEvent)?.unwrap_or(0);
+                self.database.events(&session, PlaceOrder::After(None), &EveryEvent, &mut |item, text| {
+                    if let ScannedPlace::Wanted(place) = item {
+                        found.extend(self.verified(place.identity, text));
+                    }
+                    true
+                })?;
             }
             if !self.is_damaged {
                 found.sort_unstable();

@@ -1,26 +1,44 @@
 //! `history.db`: the activity relay's stored events (`docs/history.md`).
 //!
-//! Events are appended in order of arrival to *segments*, which are tables that are only ever dropped whole. The table
-//! `place` indexes them by session and position. Updating it with every commit would rewrite one page per session, so
-//! the newest entries wait in memory and are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds
-//! the part in memory from the newest events.
+//! Events are appended in order of arrival to *segments*, which are tables that expire whole. Three indexes lead to them:
+//! by session and position (`blocks.rs`), by arrival (`chunks.rs`) and by a session's last event (`by_recency.rs`). Each
+//! groups its entries under digests, by which a query skips what it does not want.
+//!
+//! Updating the indexes with every commit would rewrite one page per session, so the newest entries wait in memory and
+//! are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds the part in memory from the newest events.
 //!
 //! Invariant: outside a transaction, the fields of [`HistoryDatabase`] agree with the file, unless `is_stale` is set.
 
 mod append;
 mod backup;
+mod blocks;
+mod by_arrival;
+mod by_position;
+mod by_recency;
 mod checksum;
+mod chunks;
+mod digest;
 mod erase;
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
 mod index;
+mod labels;
+mod limits;
+mod migrate;
+mod packing;
+mod query;
 mod read;
 mod retention;
 mod rows;
 mod schema;
+mod scrub;
+mod segments;
+mod sessions;
 mod space;
+mod sweep;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -33,15 +51,24 @@ use rusqlite::{Connection, params};
 use super::StoreError;
 use super::directory::{self, DataDirectory};
 pub(super) use backup::{mark_copy, open_original};
+pub(crate) use by_arrival::ScannedEvent;
+pub(crate) use by_position::ScannedPlace;
+pub(crate) use by_recency::OldestSearch;
 pub(crate) use checksum::StoredText;
+use chunks::NewestChunk;
+use digest::EventDigest;
 use index::UnindexedSession;
-pub(crate) use read::{PlaceOrder, ScannedEvent};
-pub(crate) use retention::RetentionLimits;
-use retention::SegmentTable;
+use labels::LabelTable;
+pub(crate) use limits::RetentionLimits;
+use migrate::EventLabeller;
+pub(crate) use query::{IndexQuery, NamePattern};
+use read::RowCache;
 pub(crate) use rows::{
-    ArrivalBounds, EventPlace, HistoryError, HistoryResult, IncomingEvent, NO_PLACEMENT, Placement, ProcessRow,
-    StoredSession,
+    ArrivalBounds, EventPlace, HistoryError, HistoryResult, IncomingEvent, NO_PLACEMENT, PlaceKey, PlaceOrder,
+    Placement, ProcessRow, RemovalCause, RemovedAmount, StoredSession,
 };
+use scrub::ScrubStage;
+use segments::SegmentTable;
 
 /// The database's name in the data directory.
 pub(crate) const HISTORY_FILE: &str = "history.db";
@@ -51,6 +78,8 @@ const LOCK: &str = "history.lock";
 const PROCESSES_MAX: i64 = 1024;
 /// Each segment has two statements for reading.
 const CACHED_STATEMENTS: usize = 320;
+
+const CONTRADICTION: &str = "its arrival numbers contradict each other";
 
 /// The open database. One thread uses it.
 #[derive(Debug)]
@@ -74,15 +103,34 @@ pub(crate) struct HistoryDatabase {
     segment_bytes: u64,
     /// The bytes appended since the file's size was last checked.
     unchecked_bytes: u64,
+    /// The bytes in use at that check.
+    checked_size: u64,
     unindexed: HashMap<Arc<str>, UnindexedSession>,
     /// The keys of `unindexed`, by the arrival number that added each.
     index_queue: BTreeMap<u64, Arc<str>>,
-    /// The bytes of the keys of `unindexed`.
-    unindexed_name_bytes: usize,
+    /// The memory of `unindexed`, without the waiting entries.
+    open_bytes: usize,
+    labels: LabelTable,
+    chunk: NewestChunk,
+    /// What the next commit must add to each zone.
+    unsaved_zones: BTreeMap<u64, EventDigest>,
+    /// The arrival number that an unfinished migration has reached.
+    migrated_until: Option<u64>,
+    tombstone_bytes: u64,
+    /// What has been removed and not reported yet, by [`RemovalCause`].
+    removals: [RemovedAmount; 3],
+    cache: RefCell<RowCache>,
     /// A cache of session names by id. `None` stands for an erased session.
     names: RefCell<HashMap<u64, Option<Arc<str>>>>,
-    /// Whether the files may hold remains of deleted sessions.
+    /// Whether the files may hold remains of sessions that retention has removed.
     has_remains: bool,
+    /// Whether the write-ahead log may hold remains of erased sessions.
+    has_remains_in_log: bool,
+    /// Whether a session has been erased since the last scrub began.
+    needs_scrub: bool,
+    scrub: Option<ScrubStage>,
+    /// The sessions that have begun since the last step of a scrub.
+    new_sessions: i64,
     /// The latest sessions whose erasure has failed, so that a repeated request reports them as erased.
     half_erased: Vec<Box<str>>,
     /// Set from a rollback until the fields have been loaded again.
@@ -94,8 +142,12 @@ pub(crate) struct HistoryDatabase {
 }
 
 impl HistoryDatabase {
-    /// Locks and opens the database in `path`, and creates both if they are missing.
-    pub(crate) fn open(path: &Path, limits: RetentionLimits) -> Result<Self, StoreError> {
+    /// Locks and opens the database in `path`, and creates both if they are missing. A migration uses `label_of`.
+    pub(crate) fn open(
+        path: &Path,
+        limits: RetentionLimits,
+        label_of: &mut EventLabeller<'_>,
+    ) -> Result<Self, StoreError> {
         let mut directory = DataDirectory::create_and_lock(path, LOCK)?;
         let file = path.join(HISTORY_FILE);
         // A first start that was interrupted leaves an empty file too, so the relay must not refuse it.
@@ -110,7 +162,23 @@ impl HistoryDatabase {
         directory.watch(&file);
         let mut database = Self::new(connection, directory, limits);
         database.load().map_err(|error| schema::open_error(&file, error))?;
+        if database.migrated_until.is_some() && !database.segments.is_empty() {
+            tracing::info!(path = %file.display(), "indexing the history of an earlier version before the relay starts");
+        }
+        database.make_ready(label_of).map_err(|error| {
+            let reason =
+                format!("cannot index the history: {error}; check the free space, and start again to continue");
+            StoreError::Directory(file, std::io::Error::other(reason))
+        })?;
         Ok(database)
+    }
+
+    /// Completes the migration of a database that has just been opened.
+    fn make_ready(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<()> {
+        self.refresh()?;
+        while self.migrate_some(label_of)? {}
+        self.checked_size = self.size()?.1;
+        Ok(())
     }
 
     fn new(connection: Connection, directory: DataDirectory, limits: RetentionLimits) -> Self {
@@ -129,7 +197,19 @@ impl HistoryDatabase {
             unchecked_bytes: 0,
             unindexed: HashMap::new(),
             index_queue: BTreeMap::new(),
-            unindexed_name_bytes: 0,
+            open_bytes: 0,
+            checked_size: 0,
+            labels: LabelTable::default(),
+            chunk: NewestChunk::new(0),
+            unsaved_zones: BTreeMap::new(),
+            migrated_until: None,
+            tombstone_bytes: 0,
+            removals: Default::default(),
+            cache: RefCell::default(),
+            has_remains_in_log: true,
+            needs_scrub: false,
+            scrub: None,
+            new_sessions: 0,
             names: RefCell::default(),
             has_remains: true,
             half_erased: Vec::new(),
@@ -156,23 +236,45 @@ impl HistoryDatabase {
 
     /// Loads the fields from the file. The time that this takes does not depend on the number of stored events.
     fn load(&mut self) -> rusqlite::Result<()> {
-        let select = "SELECT last_arrival, removed_until, erased_until, disordered_until, indexed_until, last_stored \
-                      FROM state";
-        let indexed_until;
-        (self.bounds, indexed_until, self.last_stored) = self.connection.query_row(select, [], |row| {
+        let select = "SELECT last_arrival, removed_until, erased_until, disordered_until, forgotten_until, \
+                      indexed_until, last_stored, tombstone_bytes, needs_scrub FROM state";
+        let indexed_until = self.connection.query_row(select, [], |row| {
             let number = |column| rows::unsigned(row, column);
-            let bounds =
-                ArrivalBounds { last: number(0)?, removed: number(1)?, erased: number(2)?, disordered: number(3)? };
-            Ok((bounds, number(4)?, number(5)?))
+            self.bounds = ArrivalBounds {
+                last: number(0)?,
+                removed: number(1)?,
+                unattributed: number(2)?,
+                disordered: number(3)?,
+                forgotten: number(4)?,
+            };
+            (self.last_stored, self.tombstone_bytes, self.needs_scrub) = (number(6)?, number(7)?, row.get(8)?);
+            number(5)
         })?;
+        if self.bounds.removed > self.bounds.last || i64::try_from(self.bounds.last).is_err() {
+            return Err(schema::corruption(CONTRADICTION));
+        }
         self.names.get_mut().clear();
+        self.cache.get_mut().clear();
+        self.unindexed.clear();
+        self.index_queue.clear();
+        self.unsaved_zones.clear();
+        self.open_bytes = 0;
+        self.labels = LabelTable::load(&self.connection)?;
         self.load_segments()?;
-        self.begin_reading()?;
-        let unindexed = self.load_unindexed(indexed_until);
-        self.end_reading()?;
-        unindexed?;
+        self.load_scrub()?;
+        self.load_chunk(indexed_until.min(self.last_stored))?;
+        self.migrated_until = self.connection.table_exists(None, "place")?.then_some(indexed_until);
+        if self.migrated_until.is_some() {
+            // After a crash, `state` can be older than the newest segments.
+            self.bounds.last = self.segments.keys().copied().fold(self.bounds.last, u64::max);
+        } else {
+            self.begin_reading()?;
+            let unindexed = self.load_unindexed(indexed_until);
+            self.end_reading()?;
+            unindexed?;
+        }
         if !self.has_consistent_bounds(indexed_until) {
-            return Err(schema::corruption("its arrival numbers contradict each other"));
+            return Err(schema::corruption(CONTRADICTION));
         }
         self.is_stale = false;
         Ok(())
@@ -183,7 +285,10 @@ impl HistoryDatabase {
         let ArrivalBounds { last, removed, .. } = self.bounds;
         i64::try_from(last).is_ok()
             && removed.max(indexed_until).max(self.last_stored) <= last
-            && self.segments.keys().all(|first| removed < *first && *first <= last)
+            && self.segments.iter().all(|(first, segment)| {
+                let is_placed = if segment.removal_cause.is_some() { *first <= removed + 1 } else { removed < *first };
+                is_placed && *first <= last
+            })
     }
 
     /// Begins a transaction for several queries, which would otherwise each take and release a file lock.
@@ -232,12 +337,20 @@ impl HistoryDatabase {
     }
 
     fn commit(&mut self) -> HistoryResult<()> {
+        self.labels.save(&self.connection)?;
+        if !self.unsaved_zones.is_empty() {
+            self.save_zones()?;
+            self.save_chunk()?;
+        }
         if self.has_unsaved_bounds {
-            let ArrivalBounds { last, removed, erased, disordered } = self.bounds;
+            let ArrivalBounds { last, removed, unattributed, disordered, forgotten } = self.bounds;
             let update = "UPDATE state SET last_arrival = ?1, removed_until = ?2, erased_until = ?3, \
-                          disordered_until = ?4, indexed_until = ?5, last_stored = ?6";
-            let numbers =
-                [last, removed, erased, disordered, self.indexed_until(), self.last_stored].map(u64::cast_signed);
+                          disordered_until = ?4, forgotten_until = ?5, indexed_until = ?6, last_stored = ?7, \
+                          tombstone_bytes = ?8, needs_scrub = ?9";
+            let (indexed, stored) = (self.indexed_until(), self.last_stored);
+            let (tombstones, scrub) = (self.tombstone_bytes, self.needs_scrub.into());
+            let numbers = [last, removed, unattributed, disordered, forgotten, indexed, stored, tombstones, scrub]
+                .map(u64::cast_signed);
             self.connection.prepare_cached(update)?.execute(numbers)?;
         }
         for ProcessRow { id, cores, keys, began_after, is_imported } in &self.new_processes {
@@ -262,8 +375,12 @@ impl HistoryDatabase {
             let checkpoint = "PRAGMA wal_checkpoint(PASSIVE)";
             let counts = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(1)?, row.get::<_, i64>(2)?));
             let (logged, copied) = self.connection.query_row(checkpoint, [], counts)?;
-            // A backup that is reading the file holds the checkpoint back.
-            self.is_unsynced = copied < logged;
+            // Another program's read holds the checkpoint back, and SQLite then does not sync the log either.
+            let is_held_back = copied < logged || logged < 0;
+            if is_held_back {
+                self.directory.sync_file(LOG_FILE)?;
+            }
+            self.is_unsynced = is_held_back;
         }
         Ok(())
     }
@@ -298,12 +415,12 @@ impl HistoryDatabase {
     }
 
     /// Creates a database without a file.
-    #[cfg(test)]
+    #[cfg(any(test, fuzzing))]
     pub(crate) fn in_memory(limits: RetentionLimits) -> Self {
         let connection = Connection::open_in_memory().unwrap();
         schema::prepare(&connection, 0, limits.log_bytes()).unwrap();
         let mut database = Self::new(connection, DataDirectory::placeholder(), limits);
-        database.load().unwrap();
+        database.make_ready(&mut |_| String::new()).unwrap();
         database
     }
 

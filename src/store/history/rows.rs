@@ -1,16 +1,70 @@
 //! The values that are written to and read from `history.db`.
 
+use std::cmp::Ordering;
 use std::fmt;
+use std::ops::Add;
 use std::sync::Arc;
 
 use rusqlite::Row;
 
+use super::digest::EventDigest;
+use super::labels::{LabelId, UNLABELLED};
+use super::packing::blob;
 use crate::store::StoreError;
 
 /// The `epoch` and `seq` by which an event is sorted: its own, or the session's highest when it arrived.
 pub(crate) type Placement = (i64, i64);
 /// The placement of an event that arrived before its session had any position.
 pub(crate) const NO_PLACEMENT: Placement = (-1, -1);
+
+/// The placement and arrival number by which a session's events are sorted.
+pub(crate) type PlaceKey = (Placement, u64);
+
+/// The part of a session to read.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum PlaceOrder {
+    /// The events above this key, or all, in ascending order.
+    After(Option<PlaceKey>),
+    /// The events below this key, or all, in descending order.
+    Before(Option<PlaceKey>),
+}
+
+impl PlaceOrder {
+    pub(super) fn compare(self, one: PlaceKey, other: PlaceKey) -> Ordering {
+        match self {
+            Self::After(_) => one.cmp(&other),
+            Self::Before(_) => other.cmp(&one),
+        }
+    }
+
+    pub(super) fn contains(self, key: PlaceKey) -> bool {
+        let (Self::After(start) | Self::Before(start)) = self;
+        start.is_none_or(|start| self.compare(start, key).is_lt())
+    }
+}
+
+/// Why events were removed. The numbers are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RemovalCause {
+    Age = 0,
+    Size = 1,
+    Erasure = 2,
+}
+
+/// A number of events, and the bytes of their JSON text.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RemovedAmount {
+    pub(crate) events: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Add for RemovedAmount {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { events: self.events + other.events, bytes: self.bytes + other.bytes }
+    }
+}
 
 pub(crate) type HistoryResult<T> = Result<T, HistoryError>;
 
@@ -51,8 +105,10 @@ pub(crate) struct ArrivalBounds {
     pub(crate) last: u64,
     /// Retention has removed all events up to this number.
     pub(crate) removed: u64,
-    /// No erased event had a higher number.
-    pub(crate) erased: u64,
+    /// No session that was erased, or whose tombstone was dropped, had a higher number.
+    pub(crate) forgotten: u64,
+    /// Any session may have lost events up to this number. The column is named `erased_until`.
+    pub(crate) unattributed: u64,
     /// The last event whose position was not above all earlier ones of its session.
     pub(crate) disordered: u64,
 }
@@ -71,7 +127,7 @@ pub(crate) struct ProcessRow {
 }
 
 /// An event to store.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct IncomingEvent<'a> {
     pub(crate) session: &'a str,
     /// The hash of the event's agent, or 0. It is kept if the event begins its session.
@@ -81,22 +137,27 @@ pub(crate) struct IncomingEvent<'a> {
     pub(crate) identity: i64,
     /// The event's `time` in milliseconds since 1970.
     pub(crate) time_ms: i64,
+    /// The attributes by which queries can select the event (`labels.rs`). Empty if they are unknown.
+    pub(crate) label: &'a str,
+    /// A value that reads return with the text.
+    pub(crate) outline: u32,
     pub(crate) json: &'a [u8],
 }
 
 /// An event's entry in its session's index.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct EventPlace {
     pub(crate) placement: Placement,
     pub(crate) arrival: u64,
     /// Whether `placement` is the event's own position.
     pub(crate) is_sequenced: bool,
     pub(super) identity: i64,
-    pub(crate) time_ms: i64,
+    pub(super) time_ms: i64,
+    pub(super) label: LabelId,
 }
 
 impl EventPlace {
-    /// The columns that [`EventPlace::of_row`] reads, in a segment or in `place`.
+    /// The columns that [`EventPlace::of_row`] reads.
     pub(super) const COLUMNS: &str = "epoch, seq, arrival, is_sequenced, identity, time_ms";
 
     pub(super) fn of_row(row: &Row<'_>) -> rusqlite::Result<Self> {
@@ -106,11 +167,12 @@ impl EventPlace {
             is_sequenced: row.get(3)?,
             identity: row.get(4)?,
             time_ms: row.get(5)?,
+            label: UNLABELLED,
         })
     }
 
     /// Returns the key by which a session's events are sorted.
-    pub(crate) fn key(&self) -> (Placement, u64) {
+    pub(crate) fn key(&self) -> PlaceKey {
         (self.placement, self.arrival)
     }
 }
@@ -123,42 +185,80 @@ pub(crate) struct StoredSession {
     pub(crate) name: Arc<str>,
     /// The hash of the agent that began the session, or 0.
     pub(crate) agent: u64,
-    pub(crate) events: u64,
-    /// The lowest and the highest arrival number of the events.
-    pub(crate) first_arrival: u64,
-    pub(crate) last_arrival: u64,
-    /// No event has an earlier `time`.
-    pub(crate) earliest_ms: i64,
+    pub(super) digest: EventDigest,
     /// The lowest and the highest position ever stored, or [`NO_PLACEMENT`].
     pub(crate) lowest: Placement,
     pub(crate) highest: Placement,
     /// The highest placement that retention has removed, and whether that event had no position of its own.
     pub(crate) removed: Option<(Placement, bool)>,
+    /// The highest arrival number that retention has removed, or 0.
+    pub(crate) removed_arrival: u64,
+    /// What the stored row contributes to the size of all tombstones.
+    pub(super) counted_bytes: u64,
     /// Whether the order of positions may differ from the order of arrival.
     pub(crate) is_disordered: bool,
 }
 
+/// Makes a statement whose rows [`StoredSession::of_row`] reads.
+macro_rules! select_sessions {
+    ($condition:literal) => {
+        concat!("SELECT session.*, name FROM session JOIN name USING (id) WHERE ", $condition)
+    };
+}
+pub(super) use select_sessions;
+
 impl StoredSession {
-    /// The columns of `session`, in the order that [`StoredSession::of_row`] reads.
-    pub(super) const COLUMNS: &str = "id, name, agent, events, first_arrival, last_arrival, earliest_ms, lowest_epoch, \
-         lowest_seq, highest_epoch, highest_seq, removed_epoch, removed_seq, removed_unsequenced, is_disordered";
+    pub(super) const LAST_ARRIVAL_COLUMN: usize = 3;
+    /// The bytes of a tombstone on disk, in addition to two copies of its name.
+    const TOMBSTONE_BYTES: u64 = 128;
+
+    pub(super) fn new(id: u64, name: Arc<str>, agent: u64) -> Self {
+        Self {
+            id,
+            name,
+            agent,
+            digest: EventDigest::EMPTY,
+            lowest: NO_PLACEMENT,
+            highest: NO_PLACEMENT,
+            removed: None,
+            removed_arrival: 0,
+            counted_bytes: 0,
+            is_disordered: false,
+        }
+    }
 
     pub(super) fn of_row(row: &Row<'_>) -> rusqlite::Result<Self> {
-        let removed = row.get::<_, Option<i64>>(11)?.zip(row.get(12)?).zip(row.get(13)?);
-        Ok(Self {
-            id: unsigned(row, 0)?,
-            name: row.get(1)?,
-            agent: unsigned(row, 2)?,
-            events: unsigned(row, 3)?,
-            first_arrival: unsigned(row, 4)?,
-            last_arrival: unsigned(row, 5)?,
-            earliest_ms: row.get(6)?,
-            lowest: (row.get(7)?, row.get(8)?),
-            highest: (row.get(9)?, row.get(10)?),
-            removed,
-            is_disordered: row.get(14)?,
-        })
+        let (id, arrivals) = (unsigned(row, 0)?, (unsigned(row, 2)?, unsigned(row, Self::LAST_ARRIVAL_COLUMN)?));
+        let session = Self {
+            removed_arrival: unsigned(row, 4)?,
+            lowest: (row.get(5)?, row.get(6)?),
+            highest: (row.get(7)?, row.get(8)?),
+            removed: row.get::<_, Option<i64>>(9)?.zip(row.get(10)?).zip(row.get(11)?),
+            is_disordered: row.get(12)?,
+            digest: EventDigest::unpack(blob(row, 13), id).unwrap_or_else(|| EventDigest::unknown(arrivals)),
+            ..Self::new(id, row.get(14)?, unsigned(row, 1)?)
+        };
+        Ok(Self { counted_bytes: session.tombstone_bytes(), ..session })
     }
+
+    pub(super) fn has_events(&self) -> bool {
+        self.digest.last_arrival() > 0
+    }
+
+    /// Returns the arrival number of the last event, even if that has expired.
+    pub(crate) fn last_arrival(&self) -> u64 {
+        self.digest.last_arrival().max(self.removed_arrival)
+    }
+
+    pub(super) fn tombstone_bytes(&self) -> u64 {
+        let is_tombstone = self.removed_arrival > 0 && !self.has_events();
+        if is_tombstone { Self::TOMBSTONE_BYTES + 2 * self.name.len() as u64 } else { 0 }
+    }
+}
+
+/// Converts a bound on arrival numbers, which may come from a client.
+pub(super) fn clamped(arrival: u64) -> i64 {
+    i64::try_from(arrival).unwrap_or(i64::MAX)
 }
 
 /// Reads a number that was stored with `cast_signed`.

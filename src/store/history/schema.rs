@@ -13,7 +13,7 @@ pub(super) const PAGE_BYTES: u64 = 8192;
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never change a released migration. Add another.
-const MIGRATIONS: &[&str] = &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0"];
+const MIGRATIONS: &[&str] = &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0", INDEXES];
 
 const TABLES: &str = "
     CREATE TABLE state (
@@ -66,7 +66,61 @@ const TABLES: &str = "
     ) STRICT, WITHOUT ROWID;
 ";
 
-/// The columns of a segment's table, which is named `event_` and its first arrival number.
+/// `migrate.rs` fills these tables, and then drops `old_session` and `place`.
+const INDEXES: &str = "
+    ALTER TABLE state ADD COLUMN forgotten_until INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE state ADD COLUMN tombstone_bytes INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE state ADD COLUMN needs_scrub INTEGER NOT NULL DEFAULT 0;
+    UPDATE state SET erased_until = max(erased_until, removed_until), indexed_until = removed_until;
+    ALTER TABLE segment ADD COLUMN doubted_ms INTEGER;
+    ALTER TABLE segment ADD COLUMN removal_cause INTEGER;
+    DROP INDEX session_by_first_arrival;
+    DROP INDEX session_by_last_arrival;
+    ALTER TABLE session RENAME TO old_session;
+    CREATE TABLE name (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE) STRICT;
+    CREATE TABLE session (
+        id INTEGER PRIMARY KEY,
+        agent INTEGER NOT NULL,
+        first_arrival INTEGER NOT NULL,
+        last_arrival INTEGER NOT NULL,
+        removed_arrival INTEGER NOT NULL,
+        lowest_epoch INTEGER NOT NULL,
+        lowest_seq INTEGER NOT NULL,
+        highest_epoch INTEGER NOT NULL,
+        highest_seq INTEGER NOT NULL,
+        removed_epoch INTEGER,
+        removed_seq INTEGER,
+        removed_unsequenced INTEGER,
+        is_disordered INTEGER NOT NULL,
+        digest BLOB NOT NULL
+    ) STRICT;
+    CREATE INDEX session_by_first_arrival ON session (first_arrival);
+    CREATE INDEX session_by_last_arrival ON session (last_arrival, removed_arrival);
+    CREATE INDEX session_by_removed_arrival ON session (removed_arrival) WHERE removed_arrival > 0;
+    CREATE TABLE block (
+        session INTEGER NOT NULL,
+        epoch INTEGER NOT NULL,
+        seq INTEGER NOT NULL,
+        arrival INTEGER NOT NULL,
+        content INTEGER NOT NULL,
+        digest BLOB NOT NULL,
+        PRIMARY KEY (session, epoch, seq, arrival)
+    ) STRICT, WITHOUT ROWID;
+    CREATE TABLE block_content (id INTEGER PRIMARY KEY, places BLOB NOT NULL) STRICT;
+    CREATE TABLE chunk (follows INTEGER PRIMARY KEY, digest BLOB NOT NULL) STRICT;
+    CREATE TABLE chunk_content (follows INTEGER PRIMARY KEY, entries BLOB NOT NULL) STRICT;
+    CREATE TABLE zone (number INTEGER PRIMARY KEY, digest BLOB NOT NULL) STRICT;
+    CREATE TABLE label (id INTEGER PRIMARY KEY, content BLOB NOT NULL) STRICT;
+    CREATE TABLE erasure (
+        session INTEGER PRIMARY KEY,
+        remaining INTEGER,
+        searched INTEGER NOT NULL,
+        last_arrival INTEGER NOT NULL
+    ) STRICT;
+";
+
+/// The columns of a segment's table, which is named `event_` and its first arrival number. A segment of schema 2
+/// lacks `label` and `outline`.
 pub(super) const SEGMENT_COLUMNS: &str = "(
     arrival INTEGER PRIMARY KEY,
     session INTEGER NOT NULL,
@@ -76,6 +130,8 @@ pub(super) const SEGMENT_COLUMNS: &str = "(
     identity INTEGER NOT NULL,
     time_ms INTEGER NOT NULL,
     distance INTEGER NOT NULL,
+    label INTEGER NOT NULL,
+    outline INTEGER NOT NULL,
     head_sum INTEGER NOT NULL,
     text_sum BLOB NOT NULL,
     json BLOB NOT NULL

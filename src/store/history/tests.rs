@@ -1,12 +1,16 @@
-//! Checks the database against a list of what was appended, through crashes, failed commits, retention and erasure.
+//! The helpers of the database's tests, and the tests of its files: their size, erasure, locks and damage.
 
-use std::collections::BTreeMap;
+mod indexes;
+mod migration;
+mod model;
+mod removal;
+
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use proptest::prelude::*;
-
+use super::query::EveryEvent;
 use super::*;
 
 const LIMITS: RetentionLimits = RetentionLimits { bytes: 1 << 30, age: Duration::from_millis(6400) };
@@ -30,113 +34,128 @@ impl Drop for TemporaryDirectory {
     }
 }
 
+/// Wants the sessions and labels that begin with `prefix` and `label`.
+#[derive(Debug)]
+struct TestQuery {
+    prefix: &'static str,
+    label: &'static str,
+    /// The lower number applies to the sessions whose names end in 0.
+    untils: RangeInclusive<u64>,
+    times: RangeInclusive<i64>,
+}
+
+const ANY: TestQuery = TestQuery { prefix: "", label: "", untils: u64::MAX..=u64::MAX, times: i64::MIN..=i64::MAX };
+
+impl IndexQuery for TestQuery {
+    fn until_of(&self, session: &str) -> Option<u64> {
+        let until = if session.ends_with('0') { self.untils.start() } else { self.untils.end() };
+        session.starts_with(self.prefix).then_some(*until)
+    }
+
+    fn untils(&self) -> RangeInclusive<u64> {
+        self.untils.clone()
+    }
+
+    fn times(&self) -> RangeInclusive<i64> {
+        self.times.clone()
+    }
+
+    fn wants(&self, _session: Option<&str>, label: Option<&str>) -> Option<bool> {
+        let label = label.unwrap_or_default();
+        let is_match = label.starts_with(self.label);
+        (is_match || !self.label.starts_with(label)).then_some(is_match)
+    }
+
+    fn patterns(&self, _count_max: usize) -> Option<Vec<NamePattern<'_>>> {
+        (!self.prefix.is_empty()).then(|| vec![NamePattern::Prefix(self.prefix)])
+    }
+}
+
+fn label_of(json: &[u8]) -> String {
+    (json.len() % 3).to_string()
+}
+
+fn open(directory: &TemporaryDirectory, limits: RetentionLimits) -> Result<HistoryDatabase, StoreError> {
+    HistoryDatabase::open(&directory.0, limits, &mut label_of)
+}
+
+fn incoming<'a>(session: &'a str, seq: i64, json: &'a str) -> IncomingEvent<'a> {
+    let (position, json) = (Some((0, seq)), json.as_bytes());
+    IncomingEvent { session, position, identity: seq, time_ms: seq, json, ..IncomingEvent::default() }
+}
+
 fn append(database: &mut HistoryDatabase, session: &str, seq: i64, json: &str, now_ms: u64) -> HistoryResult<bool> {
-    let position = Some((0, seq));
-    let event = IncomingEvent { session, agent: 1, position, identity: seq, time_ms: seq, json: json.as_bytes() };
-    database.keep_up(now_ms)?;
-    database.write(|database| database.append(&event, now_ms))
+    database.keep_up()?;
+    database.write(|database| database.append(&incoming(session, seq, json), now_ms))
 }
 
-/// Returns the `seq` of a session's events, read two at a time.
-fn seqs(
+fn rows_in(database: &HistoryDatabase, table: &str) -> i64 {
+    database.connection.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
+}
+
+/// Returns the arrival numbers of a session's events, with `None` for each report of damage. Reads in short pages.
+fn positioned(
     database: &HistoryDatabase,
-    session: &StoredSession,
-    order: fn(Option<(Placement, u64)>) -> PlaceOrder,
-) -> Vec<i64> {
-    let (mut seqs, mut last) = (Vec::new(), None);
+    name: &str,
+    order: fn(Option<PlaceKey>) -> PlaceOrder,
+    query: &dyn IndexQuery,
+) -> Vec<Option<u64>> {
+    let (session, mut found, mut last) = (database.session(name).unwrap().unwrap(), Vec::new(), None);
     loop {
-        let places = database.places(session, order(last), 2).unwrap();
-        let Some(place) = places.last() else { return seqs };
-        last = Some(place.key());
-        for place in places {
-            let expected = format!("{}:{}", session.name, place.placement.1);
-            database.event(session, place, |text| assert_eq!(text, StoredText::Intact(expected.as_bytes()))).unwrap();
-            seqs.push(place.placement.1);
+        let is_finished = database.events(&session, order(last), query, &mut |item, text| {
+            let key = match item {
+                ScannedPlace::Wanted(place) => {
+                    found.push(matches!(text, StoredText::Intact(..)).then_some(place.arrival));
+                    place.key()
+                }
+                ScannedPlace::Skipped(key, _) => key,
+            };
+            assert!(order(last.replace(key)).contains(key), "the read went back");
+            !key.1.is_multiple_of(3)
+        });
+        if is_finished.unwrap() {
+            return found;
         }
     }
 }
 
-/// Returns the arrival numbers of the intact events in a range, with `None` for each report of damage.
-fn scanned(database: &HistoryDatabase, range: (u64, u64)) -> HistoryResult<Vec<Option<u64>>> {
+/// Returns the arrival numbers above `after`, with `None` for each report of damage. Reads in short pages.
+fn scanned(database: &HistoryDatabase, mut after: u64, query: &dyn IndexQuery) -> Vec<Option<u64>> {
     let mut found = Vec::new();
-    database.scan(range, &|_| true, &mut |event| {
-        match event {
-            ScannedEvent::Wanted(_, place, StoredText::Intact(_)) => found.push(Some(place.arrival)),
-            ScannedEvent::Wanted(..) | ScannedEvent::Missing => found.push(None),
-            ScannedEvent::Skipped { .. } => {}
-        }
-        true
-    })?;
-    Ok(found)
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(8))]
-
-    #[test]
-    fn queries_return_what_was_committed_and_not_removed(
-        steps in prop::collection::vec((0..40_u8, 0..4_usize, 0..60_i64), 1..200),
-    ) {
-        let (mut database, mut now_ms) = (HistoryDatabase::in_memory(LIMITS), 0);
-        // The arrival number of each stored event, by session and `seq`.
-        let mut model: BTreeMap<(String, i64), u64> = BTreeMap::new();
-        for (next, (action, session, seq)) in (1..).zip(steps) {
-            let name = format!("s{session}");
-            // Two of the sessions stay in order.
-            let seq = if session < 2 { next } else { seq };
-            now_ms += 60;
-            match action {
-                0 => database.forget_memory(),
-                1 => _ = database.tidy().unwrap(),
-                2..=4 => database.enforce_limits(now_ms).unwrap(),
-                5 => {
-                    let had_events = model.extract_if(.., |(of, _), _| *of == name).count() > 0;
-                    prop_assert_eq!(database.erase(&name), Ok(had_events));
+    loop {
+        let is_finished = database.scan(after, query, &mut |event| {
+            let item;
+            (after, item) = match event {
+                ScannedEvent::Wanted(_, place, StoredText::Intact(..)) => (place.arrival, Some(Some(place.arrival))),
+                ScannedEvent::Wanted(_, EventPlace { arrival, .. }, _) | ScannedEvent::Missing(arrival) => {
+                    (arrival, Some(None))
                 }
-                6 => {
-                    database.fail_commits(true);
-                    prop_assert!(append(&mut database, &name, seq, "lost", now_ms).is_err());
-                    database.fail_commits(false);
-                }
-                // A repeat of a removed event may or may not be recognized.
-                _ if append(&mut database, &name, seq, &format!("{name}:{seq}"), now_ms).unwrap() => {
-                    prop_assert_eq!(model.insert((name, seq), database.bounds().last), None);
-                }
-                _ => prop_assert!(model.contains_key(&(name, seq)) || database.bounds().removed > 0),
-            }
-            database.read(|database| {
-                model.retain(|_, arrival| *arrival > database.bounds().removed);
-                let mut latest = Vec::new();
-                for name in (0..4).map(|session| format!("s{session}")) {
-                    let own = || model.iter().filter(|((of, _), _)| *of == name);
-                    let mut expected: Vec<i64> = own().map(|((_, seq), _)| *seq).collect();
-                    latest.extend(own().map(|(_, arrival)| (*arrival, Arc::from(&*name))).max());
-                    let Some(session) = database.session(&name)? else {
-                        assert_eq!(expected, [0_i64; 0]);
-                        continue;
-                    };
-                    assert_eq!(session.events, expected.len() as u64);
-                    assert_eq!(seqs(database, &session, PlaceOrder::After), expected);
-                    expected.reverse();
-                    assert_eq!(seqs(database, &session, PlaceOrder::Before), expected);
-                }
-                let mut arrivals: Vec<Option<u64>> = model.values().copied().map(Some).collect();
-                arrivals.sort_unstable();
-                assert_eq!(scanned(database, (0, u64::MAX))?, arrivals);
-                latest.sort_unstable_by(|one, other| other.cmp(one));
-                let mut listed = database.latest_sessions(u64::MAX, i64::MAX, 9, &mut |_| true)?.0;
-                listed.retain(|(arrival, _)| *arrival > database.bounds().removed);
-                assert_eq!(listed, latest);
-                Ok(())
-            }).unwrap();
+                ScannedEvent::Skipped { arrival, .. } => (arrival, None),
+            };
+            found.extend(item);
+            !after.is_multiple_of(3)
+        });
+        if is_finished.unwrap() {
+            return found;
         }
     }
+}
+
+/// Lists the sessions from the newest on, two at a time.
+fn listed(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64, Arc<str>)> {
+    let (mut found, mut next) = (Vec::new(), Some(u64::MAX));
+    while let Some(before) = next {
+        let part;
+        (part, next) = database.latest_sessions(before, 2, query).unwrap();
+        found.extend(part);
+    }
+    found
 }
 
 #[test]
 fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
     let (directory, limits) = (TemporaryDirectory::new(), RetentionLimits { bytes: 2 << 20, ..LIMITS });
-    let mut database = HistoryDatabase::open(&directory.0, limits).unwrap();
+    let mut database = open(&directory, limits).unwrap();
     let name = |session: i64| format!("name-{session:03}-of-a-session-{}", "n".repeat(100));
     for seq in 0..3500 {
         let session = seq * 7 % 300;
@@ -160,10 +179,10 @@ fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
 #[test]
 fn a_lower_size_limit_shrinks_the_file() {
     let directory = TemporaryDirectory::new();
-    let mut database = HistoryDatabase::open(&directory.0, RetentionLimits { bytes: 8 << 20, ..LIMITS }).unwrap();
+    let mut database = open(&directory, RetentionLimits { bytes: 8 << 20, ..LIMITS }).unwrap();
     (0..400).for_each(|seq| _ = append(&mut database, "s", seq, &"x".repeat(10_000), 0).unwrap());
     drop(database);
-    let mut database = HistoryDatabase::open(&directory.0, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
+    let mut database = open(&directory, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
     database.enforce_limits(0).unwrap();
     assert_eq!(database.session("s").unwrap().unwrap().highest, (0, 399));
     database.empty_log().unwrap();
@@ -173,12 +192,12 @@ fn a_lower_size_limit_shrinks_the_file() {
 #[test]
 fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
     let directory = TemporaryDirectory::new();
-    let open = || HistoryDatabase::open(&directory.0, LIMITS);
+    let open = || open(&directory, LIMITS);
     let database = open().unwrap();
     assert!(matches!(open(), Err(StoreError::Locked(..))));
-    database.connection.pragma_update(None, "user_version", 3).unwrap();
+    database.connection.pragma_update(None, "user_version", 4).unwrap();
     drop(database);
-    assert!(matches!(open(), Err(StoreError::Newer(_, 3, 2))));
+    assert!(matches!(open(), Err(StoreError::Newer(_, 4, 3))));
     let (file, damaged) = (directory.0.join(HISTORY_FILE), vec![b'x'; 20_000]);
     fs::remove_dir_all(&directory.0).and_then(|()| fs::create_dir(&directory.0)).unwrap();
     fs::write(&file, &damaged).unwrap();
@@ -192,10 +211,10 @@ fn lists_of_long_names_end_early_and_can_be_continued() {
     for seq in 0..16 {
         append(&mut database, &format!("{seq:x}").repeat(400_000), seq, "{}", 0).unwrap();
     }
-    assert_eq!(database.names(std::ops::Bound::Unbounded, 100).unwrap().len(), 3);
+    while database.tidy().unwrap() {}
     let mut listed = vec![u64::MAX];
     while listed.len() <= 16 {
-        let part = database.latest_sessions(listed[listed.len() - 1], i64::MAX, 100, &mut |_| true).unwrap().0;
+        let part = database.latest_sessions(listed[listed.len() - 1], 100, &EveryEvent).unwrap().0;
         assert!((1..=9).contains(&part.len()));
         listed.extend(part.iter().map(|(arrival, _)| arrival));
     }
@@ -207,7 +226,7 @@ fn lists_of_long_names_end_early_and_can_be_continued() {
 #[ignore = "needs a small file system"]
 fn a_history_that_has_filled_its_disk_still_erases_expires_and_recovers() {
     let directory = TemporaryDirectory::new();
-    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    let mut database = open(&directory, LIMITS).unwrap();
     let (text, mut seq) = ("x".repeat(50_000), 0);
     while database.make_room(text.len() as u64).is_ok() {
         append(&mut database, &format!("s{}", seq % 3), seq, &text, 0).unwrap();
@@ -223,7 +242,7 @@ fn a_history_that_has_filled_its_disk_still_erases_expires_and_recovers() {
 #[test]
 fn an_erasure_that_a_reader_blocks_is_reported_when_it_is_repeated() {
     let directory = TemporaryDirectory::new();
-    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    let mut database = open(&directory, LIMITS).unwrap();
     append(&mut database, "s", 0, "secret", 0).unwrap();
     let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
     reader.execute_batch("BEGIN; SELECT * FROM state").unwrap();
@@ -236,7 +255,7 @@ fn an_erasure_that_a_reader_blocks_is_reported_when_it_is_repeated() {
 #[test]
 fn an_erasure_is_reported_when_another_one_has_finished_it() {
     let directory = TemporaryDirectory::new();
-    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    let mut database = open(&directory, LIMITS).unwrap();
     append(&mut database, "a", 0, "secret", 0).unwrap();
     append(&mut database, "b", 0, "secret", 0).unwrap();
     let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
@@ -249,7 +268,7 @@ fn an_erasure_is_reported_when_another_one_has_finished_it() {
 #[test]
 fn large_events_are_erased_in_several_commits() {
     let directory = TemporaryDirectory::new();
-    let mut database = HistoryDatabase::open(&directory.0, RetentionLimits { bytes: 1 << 30, ..LIMITS }).unwrap();
+    let mut database = open(&directory, RetentionLimits { bytes: 1 << 30, ..LIMITS }).unwrap();
     for seq in 0..4 {
         append(&mut database, "s", seq, &"secret".repeat(200_000), 0).unwrap();
     }
@@ -265,7 +284,7 @@ fn a_database_without_tables_can_be_backed_up() {
 #[test]
 fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
     let changes = ["json = X'7b7d'", "json = zeroblob(3), text_sum = zeroblob(4)", "arrival = 900", "arrival = 0"];
-    let columns = ["session", "epoch", "seq", "identity", "time_ms", "distance", "head_sum"];
+    let columns = ["session", "epoch", "seq", "identity", "time_ms", "distance", "label", "outline", "head_sum"];
     let changes = changes.map(String::from).into_iter().chain(columns.map(|name| format!("{name} = {name} + 1")));
     let statements = changes.map(|change| format!("UPDATE event_1 SET {change}")).chain(["DELETE FROM event_1".into()]);
     for (statement, damaged) in statements.flat_map(|statement| [1, 2, 3].map(|row| (statement.clone(), row))) {
@@ -275,25 +294,21 @@ fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
         database.connection.execute(&format!("{statement} WHERE arrival = {damaged}"), []).unwrap();
         database.forget_memory();
         let expected = [1, 2, 3].map(|arrival| Some(arrival).filter(|_| arrival != damaged));
-        assert_eq!(scanned(&database, (0, 3)).unwrap(), expected, "{statement}");
+        assert_eq!(scanned(&database, 0, &EveryEvent), expected, "{statement}");
         assert!(database.take_damage() && !database.take_damage());
-        assert_eq!(scanned(&database, (damaged, 3)).unwrap(), expected[damaged as usize..], "{statement}");
-        let session = database.session("s").unwrap().unwrap();
-        for place in database.places(&session, PlaceOrder::After(None), 9).unwrap() {
-            let is_damaged = database.event(&session, place, |text| text == StoredText::Damaged).unwrap();
-            assert_eq!(is_damaged, place.arrival == damaged, "{statement}");
-        }
+        assert_eq!(scanned(&database, damaged, &EveryEvent), expected[damaged as usize..], "{statement}");
+        assert_eq!(positioned(&database, "s", PlaceOrder::After, &EveryEvent), expected, "{statement}");
     }
 }
 
 #[test]
 fn startup_refuses_an_unindexed_event_whose_position_is_damaged() {
     let directory = TemporaryDirectory::new();
-    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
+    let mut database = open(&directory, LIMITS).unwrap();
     (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
     database.connection.execute("UPDATE event_1 SET seq = 9 WHERE arrival = 2", []).unwrap();
     drop(database);
-    assert!(matches!(HistoryDatabase::open(&directory.0, LIMITS), Err(StoreError::Damaged(..))));
+    assert!(matches!(open(&directory, LIMITS), Err(StoreError::Damaged(..))));
 }
 
 /// Returns a database with three indexed events, after `damage` has been executed.
@@ -336,15 +351,16 @@ fn a_clock_that_is_set_back_for_a_while_expires_nothing_early() {
     }
 }
 
+/// SQLite keeps its log open, so only a sync of our own can notice that the file has another name.
 #[test]
-fn schema_1_is_migrated_with_its_events() {
+fn the_log_is_synced_while_a_reader_holds_the_checkpoint_back() {
     let directory = TemporaryDirectory::new();
-    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
-    append(&mut database, "s", 1, "abc", 1000).unwrap();
-    database.connection.execute_batch("ALTER TABLE segment DROP COLUMN opened_ms; PRAGMA user_version = 1").unwrap();
-    drop(database);
-    let mut database = HistoryDatabase::open(&directory.0, LIMITS).unwrap();
-    append(&mut database, "s", 2, "abc", 2000).unwrap();
-    database.enforce_limits(2000).unwrap();
-    assert_eq!(scanned(&database, (0, 2)), Ok(vec![Some(1), Some(2)]));
+    let mut database = open(&directory, LIMITS).unwrap();
+    let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
+    reader.execute_batch("BEGIN; SELECT * FROM state").unwrap();
+    append(&mut database, "s", 0, "abc", 0).unwrap();
+    assert_eq!(database.sync(), Ok(()));
+    append(&mut database, "s", 1, "abc", 0).unwrap();
+    fs::rename(directory.0.join(LOG_FILE), directory.0.join("moved")).unwrap();
+    assert!(database.sync().unwrap_err().to_string().contains(LOG_FILE));
 }

@@ -27,6 +27,12 @@ fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
     assert_eq!(erase(&relay, SESSION).json(), json!({"session": SESSION, "erased": true}));
     assert!(!is_in_files(&directory, SECRET) && !is_in_files(&directory, "leaky"));
     assert_eq!((relay.count("sessions"), relay.metric("sessions_erased", "")), (6, 1));
+    assert_eq!(relay.metric("history_events_removed", "erasure"), 20);
+    assert_eq!(
+        relay.metric("history_removed_bytes", "erasure"),
+        (0..20).map(|seq| leaked(seq).len() as u64).sum::<u64>()
+    );
+    wait_until("the removal is logged", || relay.stderr().contains("because their session was erased"));
     assert_eq!(erase(&relay, SESSION).json()["erased"], false);
     others.push(event(SESSION, 0).build());
     relay.publish(&others[30..]);
@@ -153,10 +159,10 @@ fn erasing_reaches_events_whose_index_entry_or_session_is_damaged() {
     let mut relay = start(&directory, 2, &[]);
     // The session's id is then 2, which takes as many bytes as 99, so that changing it leaves no copy of the row.
     relay.publish(&other);
-    relay.publish(&(0..6).map(leaked).collect::<Vec<_>>());
+    relay.publish(&(0..600).map(leaked).collect::<Vec<_>>());
     assert!(relay.term().success());
     let database = rusqlite::Connection::open(directory.join("history.db")).unwrap();
-    assert_eq!(database.execute("DELETE FROM place WHERE seq = 3", []), Ok(1));
+    assert_eq!(database.execute("DELETE FROM block WHERE seq = 599", []), Ok(1));
     assert_eq!(database.execute("UPDATE event_1 SET session = 99 WHERE seq = 4", []), Ok(1));
     drop(database);
     let relay = start(&directory, 2, &[]);

@@ -1,0 +1,116 @@
+//! Runs erasures and retention in steps between the commits of new events, and reports what they remove.
+//!
+//! An erasure is answered twice. The owner gets its answer at once and in order, and drops the session from memory. It
+//! then asks for the client to be answered, which happens when the files no longer hold the session.
+
+use tracing::{error, info};
+
+use super::{ArchivePost, ArchiveWorker, is_due};
+use crate::engine::service::CoreId;
+use crate::ops::metrics::RemovalReason;
+use crate::relay::mail::archive::ArchiveMail;
+use crate::relay::mail::erase::Erasure;
+use crate::relay::mail::notice::RelayNotice;
+use crate::store::history::{HistoryError, HistoryResult, RemovalCause, RemovedAmount};
+
+/// Each step is synced unless publishers have lately written this many bytes, so that no sync has much to write. Above
+/// it, their own commits fill the write-ahead log, and more syncs would only slow them down.
+const BUSY_BYTES: u64 = 4 << 20;
+
+/// Each cause with its metric label and its text in the log.
+const CAUSES: [(RemovalCause, RemovalReason, &str); 3] = [
+    (RemovalCause::Age, RemovalReason::Age, "they were older than AEP_HISTORY_AGE"),
+    (RemovalCause::Size, RemovalReason::Size, "it had reached AEP_HISTORY_BYTES"),
+    (RemovalCause::Erasure, RemovalReason::Erasure, "their session was erased"),
+];
+
+/// The next step of the work in the background.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RemovalStep {
+    Idle,
+    Remove,
+    Sync,
+}
+
+/// What has been removed for one cause since it was last logged.
+#[derive(Debug, Default)]
+pub(super) struct UnloggedRemoval {
+    amount: RemovedAmount,
+    logged_ms: Option<u64>,
+}
+
+impl ArchiveWorker {
+    pub(super) fn begin_erasure(&mut self, owner: CoreId, mut erasure: Box<Erasure>, post: &mut ArchivePost<'_>) {
+        match self.database.begin_erasure(&erasure.session) {
+            Ok(was_found) => erasure.was_found = was_found,
+            Err(error) => fail(&mut erasure, &error),
+        }
+        self.is_untidy = true;
+        self.resume_removal();
+        post(owner, RelayNotice::Archive(ArchiveMail::Erased(erasure)).into());
+    }
+
+    pub(super) fn resume_removal(&mut self) {
+        if self.removal == RemovalStep::Idle {
+            self.removal = RemovalStep::Remove;
+        }
+    }
+
+    /// Takes one step, if there is work.
+    pub(super) fn remove_some(&mut self, now_ms: u64, post: &mut ArchivePost<'_>) {
+        let next = match self.removal {
+            RemovalStep::Idle => return,
+            RemovalStep::Sync => self.database.sync().map(|()| RemovalStep::Remove),
+            RemovalStep::Remove => self.database.remove_some().map(|has_worked| match has_worked {
+                true if self.recent_bytes < BUSY_BYTES => RemovalStep::Sync,
+                true => RemovalStep::Remove,
+                false => RemovalStep::Idle,
+            }),
+        };
+        // After a failure, the next tick tries again.
+        self.removal = *next.as_ref().unwrap_or(&RemovalStep::Idle);
+        self.report_removed(Some(now_ms));
+        if let Err(error) = next {
+            self.answer_erasures(&Err(error.clone()), post);
+            self.note_outcome(Err(error), now_ms);
+        } else if !self.database.is_erasing() {
+            let result = self.database.finish_erasures();
+            self.answer_erasures(&result, post);
+        }
+    }
+
+    fn answer_erasures(&mut self, result: &HistoryResult<()>, post: &mut ArchivePost<'_>) {
+        for (client, mut erasure) in self.erasures.drain(..) {
+            if let Err(error) = result {
+                fail(&mut erasure, error);
+                if erasure.was_found {
+                    self.database.expect_repeated_erasure(&erasure.session);
+                }
+            }
+            post(client, RelayNotice::Erased(erasure).into());
+        }
+    }
+
+    /// Counts what has been removed, and logs the removals that have ended. Without a time, logs all that is left.
+    pub(super) fn report_removed(&mut self, now_ms: Option<u64>) {
+        for ((cause, label, reason), unlogged) in CAUSES.into_iter().zip(&mut self.unlogged) {
+            let amount = self.database.take_removed(cause);
+            self.metrics.history_events_removed.add(label, amount.events);
+            self.metrics.history_removed_bytes.add(label, amount.bytes);
+            unlogged.amount = unlogged.amount + amount;
+            let is_time = |now_ms| match cause {
+                RemovalCause::Erasure => !self.database.is_erasing(),
+                _ => !self.database.has_expired_rows() && is_due(&mut unlogged.logged_ms, now_ms),
+            };
+            if unlogged.amount.events > 0 && now_ms.is_none_or(is_time) {
+                let RemovedAmount { events, bytes } = std::mem::take(&mut unlogged.amount);
+                info!(events, bytes, "removed events from the history because {reason}");
+            }
+        }
+    }
+}
+
+fn fail(erasure: &mut Erasure, error: &HistoryError) {
+    erasure.has_failed = true;
+    error!(%error, "cannot erase a session from history.db completely; repeat the request");
+}

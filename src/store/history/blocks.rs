@@ -1,0 +1,201 @@
+//! The index by session and position: each session's [`EventPlace`]s in *blocks* of consecutive keys.
+//!
+//! The table `block` has each block's highest key and its digest. The entries are in `block_content`, so that skipping a
+//! block does not read them.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use rusqlite::{OptionalExtension, Params, params};
+
+use super::HistoryDatabase;
+use super::digest::EventDigest;
+use super::packing::{BlobReader, BlobWriter, blob};
+use super::rows::{EventPlace, PlaceKey, PlaceOrder, clamped, unsigned};
+
+const BLOCK_EVENTS: usize = if cfg!(test) { 4 } else { 480 };
+/// New events join a session's last block while it has fewer than this.
+const SMALL_BLOCK_EVENTS: u64 = if cfg!(test) { 3 } else { 96 };
+
+const ASCENDING: &str = "SELECT epoch, seq, arrival, content, digest FROM block \
+    WHERE session = ?1 AND (epoch, seq, arrival) >= (?2, ?3, ?4) ORDER BY epoch, seq, arrival";
+const DESCENDING: &str = "SELECT epoch, seq, arrival, content, digest FROM block \
+    WHERE session = ?1 AND (epoch, seq, arrival) < (?2, ?3, ?4) ORDER BY epoch DESC, seq DESC, arrival DESC";
+const ARRIVED: &str = "SELECT epoch, seq, arrival, content, digest FROM block \
+    WHERE session = ?1 AND arrival > ?2 ORDER BY epoch, seq, arrival";
+
+#[derive(Debug)]
+pub(super) struct IndexBlock {
+    pub(super) last: PlaceKey,
+    pub(super) digest: EventDigest,
+    content: i64,
+}
+
+/// Receives a block, and returns whether to continue.
+type BlockVisitor<'a> = dyn FnMut(IndexBlock) -> rusqlite::Result<bool> + 'a;
+
+fn key_values(session: u64, ((epoch, seq), arrival): PlaceKey) -> [i64; 4] {
+    [session.cast_signed(), epoch, seq, clamped(arrival)]
+}
+
+impl HistoryDatabase {
+    /// Visits the blocks that may have keys in `order`. Returns whether all were visited.
+    pub(super) fn blocks(
+        &self,
+        session: u64,
+        order: PlaceOrder,
+        visit: &mut BlockVisitor<'_>,
+    ) -> rusqlite::Result<bool> {
+        if let PlaceOrder::Before(Some(key)) = order
+            && let Some(block) = self.first_block(session, PlaceOrder::After(Some(key)))?
+            && !visit(block)?
+        {
+            return Ok(false);
+        }
+        let (select, key) = match order {
+            PlaceOrder::After(key) => (ASCENDING, key.unwrap_or(((i64::MIN, 0), 0))),
+            PlaceOrder::Before(key) => (DESCENDING, key.unwrap_or(((i64::MAX, i64::MAX), u64::MAX))),
+        };
+        let end = self.find_block(select, key_values(session, key), |block| {
+            Ok(if visit(block)? { Continue(()) } else { Break(()) })
+        })?;
+        Ok(end.is_none())
+    }
+
+    pub(super) fn first_block(&self, session: u64, order: PlaceOrder) -> rusqlite::Result<Option<IndexBlock>> {
+        let mut first = None;
+        self.blocks(session, order, &mut |block| {
+            first = Some(block);
+            Ok(false)
+        })?;
+        Ok(first)
+    }
+
+    /// Returns the first wanted block with an arrival number above `after`. The session must be in order.
+    pub(super) fn block_arrived(
+        &self,
+        session: u64,
+        after: u64,
+        is_wanted: impl Fn(&EventDigest) -> bool,
+    ) -> rusqlite::Result<Option<IndexBlock>> {
+        self.find_block(ARRIVED, [session.cast_signed(), clamped(after)], |block| {
+            Ok(if is_wanted(&block.digest) { Break(block) } else { Continue(()) })
+        })
+    }
+
+    fn find_block<T>(
+        &self,
+        select: &str,
+        values: impl Params,
+        mut visit: impl FnMut(IndexBlock) -> rusqlite::Result<ControlFlow<T>>,
+    ) -> rusqlite::Result<Option<T>> {
+        let mut statement = self.connection.prepare_cached(select)?;
+        let mut rows = statement.query(values)?;
+        while let Some(row) = rows.next()? {
+            let last = ((row.get(0)?, row.get(1)?), unsigned(row, 2)?);
+            let mut block = IndexBlock { last, content: row.get(3)?, digest: EventDigest::EMPTY };
+            block.digest = match EventDigest::unpack(blob(row, 4), last.1) {
+                Some(digest) => digest,
+                None => digest_of(&self.places_in(&block)?),
+            };
+            if let Break(found) = visit(block)? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns a block's entries. If they are damaged, returns one entry that reads as a damaged event.
+    pub(super) fn places_in(&self, block: &IndexBlock) -> rusqlite::Result<Vec<EventPlace>> {
+        let mut select = self.connection.prepare_cached("SELECT places FROM block_content WHERE id = ?1")?;
+        let places = select.query_row([block.content], |row| Ok(unpack(blob(row, 0), block.last.1))).optional()?;
+        Ok(places.flatten().unwrap_or_else(|| {
+            self.has_met_damage.set(true);
+            let (placement, arrival) = block.last;
+            vec![EventPlace { placement, arrival, is_sequenced: true, identity: -1, ..EventPlace::default() }]
+        }))
+    }
+
+    /// Deletes a block, and returns its entries.
+    pub(super) fn take_block(&self, session: u64, block: &IndexBlock) -> rusqlite::Result<Vec<EventPlace>> {
+        let places = self.places_in(block)?;
+        let ((epoch, seq), arrival) = block.last;
+        let delete = "DELETE FROM block WHERE session = ?1 AND epoch = ?2 AND seq = ?3 AND arrival = ?4";
+        self.connection.prepare_cached(delete)?.execute([session.cast_signed(), epoch, seq, arrival.cast_signed()])?;
+        self.connection.prepare_cached("DELETE FROM block_content WHERE id = ?1")?.execute([block.content])?;
+        Ok(places)
+    }
+
+    /// Stores sorted entries, in whose range the session has no block.
+    pub(super) fn put_blocks(&self, session: u64, places: &[EventPlace]) -> rusqlite::Result<()> {
+        if places.is_empty() {
+            return Ok(());
+        }
+        for part in places.chunks(places.len().div_ceil(places.len().div_ceil(BLOCK_EVENTS))) {
+            let ((epoch, seq), arrival) = part[part.len() - 1].key();
+            let mut insert = self.connection.prepare_cached("INSERT INTO block_content VALUES (NULL, ?1)")?;
+            let content = insert.insert([pack(part, arrival)])?;
+            let digest = digest_of(part).pack(arrival);
+            let values = params![session.cast_signed(), epoch, seq, arrival.cast_signed(), content, digest];
+            self.connection.prepare_cached("REPLACE INTO block VALUES (?1, ?2, ?3, ?4, ?5, ?6)")?.execute(values)?;
+        }
+        Ok(())
+    }
+
+    /// Adds entries to a session's blocks. Returns how many entries it wrote, including those that it rewrote.
+    pub(super) fn merge_places(&self, session: u64, mut places: Vec<EventPlace>) -> rusqlite::Result<usize> {
+        places.sort_by_key(EventPlace::key);
+        let (mut rest, mut written) = (&places[..], 0);
+        while let Some(first) = rest.first() {
+            let mut block = self.first_block(session, PlaceOrder::Before(Some(first.key())))?;
+            let end = block.as_ref().map(|block| block.last).filter(|last| *last >= first.key());
+            block.take_if(|block| end.is_none() && block.digest.events() >= SMALL_BLOCK_EVENTS);
+            let mut merged = block.map(|block| self.take_block(session, &block)).transpose()?.unwrap_or_default();
+            let count = rest.partition_point(|place| end.is_none_or(|end| place.key() <= end));
+            merged.extend_from_slice(&rest[..count]);
+            merged.sort_by_key(EventPlace::key);
+            self.put_blocks(session, &merged)?;
+            written += merged.len();
+            rest = &rest[count..];
+        }
+        Ok(written)
+    }
+}
+
+fn digest_of(places: &[EventPlace]) -> EventDigest {
+    let mut digest = EventDigest::EMPTY;
+    places.iter().for_each(|place| digest.add(place.arrival, place.time_ms, place.label));
+    digest
+}
+
+fn pack(places: &[EventPlace], key: u64) -> Vec<u8> {
+    let (mut writer, mut previous) = (BlobWriter::default(), EventPlace::default());
+    for place in places {
+        writer.number(u64::from(place.label) << 1 | u64::from(place.is_sequenced));
+        writer.near(place.placement.0, previous.placement.0);
+        writer.near(place.placement.1, previous.placement.1);
+        writer.near(place.arrival.cast_signed(), previous.arrival.cast_signed());
+        writer.near(place.time_ms, previous.time_ms);
+        writer.bytes(&place.identity.to_le_bytes());
+        previous = *place;
+    }
+    writer.finish(key)
+}
+
+fn unpack(blob: &[u8], key: u64) -> Option<Vec<EventPlace>> {
+    const ENTRY_BYTES_MIN: usize = 13;
+    let (mut reader, mut place) = (BlobReader::new(blob, key)?, EventPlace::default());
+    let mut places = Vec::with_capacity(blob.len() / ENTRY_BYTES_MIN);
+    while !reader.rest().is_empty() {
+        let flagged = reader.number()?;
+        place = EventPlace {
+            label: (flagged >> 1).try_into().ok()?,
+            is_sequenced: flagged & 1 == 1,
+            placement: (reader.near(place.placement.0)?, reader.near(place.placement.1)?),
+            arrival: reader.near(place.arrival.cast_signed())?.cast_unsigned(),
+            time_ms: reader.near(place.time_ms)?,
+            identity: i64::from_le_bytes(reader.bytes()?),
+        };
+        places.push(place);
+    }
+    Some(places)
+}

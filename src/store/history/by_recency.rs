@@ -1,0 +1,206 @@
+//! Lists the sessions that may have a wanted event, by their last arrival number.
+//!
+//! A *zone* is a range of arrival numbers. Its digest covers every session whose row has ended in it, so that a search
+//! skips the zones without a match.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use rusqlite::{OptionalExtension, params};
+
+use super::HistoryDatabase;
+use super::digest::EventDigest;
+use super::packing::blob;
+use super::query::IndexQuery;
+use super::rows::{HistoryResult, StoredSession, clamped, select_sessions, unsigned};
+
+pub(super) const ZONE_ARRIVALS: u64 = if cfg!(test) { 8 } else { 4096 };
+/// The work after which a search pauses, in skipped zones.
+const SEARCH_COST_MAX: u64 = if cfg!(test) { 24 } else { 4096 };
+/// The cost of examining a session. Each [`NAME_BYTES_PER_COST`] bytes of its name add one.
+const SESSION_COST: u64 = 4;
+const NAME_BYTES_PER_COST: u64 = 256;
+/// A walk finds sessions ahead until they take this many bytes, counting [`QUEUED_BYTES`] and the name for each.
+const QUEUE_BYTES_MAX: usize = if cfg!(test) { 160 } else { 32 << 10 };
+const QUEUED_BYTES: usize = 48;
+
+/// Session names with their ranks, the highest first.
+type RankedNames = Vec<(u64, Arc<str>)>;
+
+/// The progress of a search for the sessions with the lowest ranks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OldestSearch {
+    /// The rows have been examined up to this last arrival number.
+    reached: u64,
+    /// Sessions from this rank on are left to the next search.
+    ceiling: u64,
+    /// The database's last arrival number at the pause.
+    paused_at: u64,
+}
+
+impl OldestSearch {
+    /// Sorts `found`, and shortens it to its limit.
+    fn trim(&mut self, found: &mut RankedNames) {
+        found.retain(|(rank, _)| *rank < self.ceiling);
+        found.sort_unstable_by_key(|(rank, _)| *rank);
+        found.dedup_by_key(|(rank, _)| *rank);
+        let mut bytes = 0;
+        let excess = found.iter().position(|(_, name)| {
+            let is_full = bytes >= QUEUE_BYTES_MAX;
+            bytes += QUEUED_BYTES + name.len();
+            is_full
+        });
+        if let Some(excess) = excess {
+            self.ceiling = found[excess].0;
+            found.truncate(excess);
+        }
+        found.reverse();
+        found.shrink_to_fit();
+    }
+}
+
+impl HistoryDatabase {
+    /// Adds the sessions that this transaction has indexed to their zones.
+    pub(super) fn save_zones(&mut self) -> rusqlite::Result<()> {
+        while let Some((zone, mut digest)) = self.unsaved_zones.pop_first() {
+            let mut select = self.connection.prepare_cached("SELECT digest FROM zone WHERE number = ?1")?;
+            let stored = select.query_row([zone.cast_signed()], |row| Ok(zone_digest(blob(row, 0), zone)));
+            digest.cover(&stored.optional()?.unwrap_or(EventDigest::EMPTY));
+            let mut replace = self.connection.prepare_cached("REPLACE INTO zone VALUES (?1, ?2)")?;
+            replace.execute(params![zone.cast_signed(), digest.pack(zone)])?;
+        }
+        Ok(())
+    }
+
+    /// Lists up to `count` sessions whose last arrival number is below `before`. Also returns the number below which the
+    /// list continues, unless it is complete.
+    pub(crate) fn latest_sessions(
+        &self,
+        before: u64,
+        count: usize,
+        query: &dyn IndexQuery,
+    ) -> HistoryResult<(RankedNames, Option<u64>)> {
+        let ranked = |session: &StoredSession| (session.last_arrival(), Arc::clone(&session.name));
+        let (mut found, mut reached) = (Vec::new(), None);
+        let selected = self.selected_sessions(query)?;
+        if selected.is_none() {
+            let range = (self.bounds.removed + 1, before.saturating_sub(1));
+            reached = self.search_rows(range, true, SEARCH_COST_MAX, query, &mut |session| {
+                if !self.unindexed.contains_key(&session.name) {
+                    found.push(ranked(session));
+                }
+                Ok(found.len() < count)
+            })?;
+        }
+        let (ranks, matcher) = (reached.unwrap_or(0)..before, self.matcher(query, None));
+        let mut others = self.selected_or_unindexed(selected.as_deref());
+        others.retain(|session| ranks.contains(&session.last_arrival()) && matcher.admits_any(&session.digest));
+        others.sort_unstable_by_key(|session| Reverse(session.last_arrival()));
+        found.extend(others.into_iter().filter(|session| self.may_match(session, query)).take(count + 1).map(ranked));
+        found.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
+        if found.len() > count {
+            found.truncate(count);
+            reached = found.last().map(|(rank, _)| *rank);
+        }
+        Ok((found, reached))
+    }
+
+    /// Fills `found` with the next sessions above the rank `after`. A session's rank is its last wanted arrival number,
+    /// which later events do not change. If this returns a search, `found` is incomplete: call it again with both.
+    pub(crate) fn oldest_sessions(
+        &self,
+        after: u64,
+        paused: Option<OldestSearch>,
+        found: &mut RankedNames,
+        query: &dyn IndexQuery,
+    ) -> HistoryResult<Option<OldestSearch>> {
+        let (after, last) = (after.max(self.bounds.removed), self.bounds.last);
+        let add = |found: &mut RankedNames, session: &StoredSession| {
+            let rank = self.last_arrival_until(session, query.until_of(&session.name).unwrap_or(0))?;
+            found.extend((rank > after).then(|| (rank, Arc::clone(&session.name))));
+            rusqlite::Result::Ok(true)
+        };
+        let mut search = paused.unwrap_or(OldestSearch { reached: after, ceiling: u64::MAX, paused_at: last });
+        if paused.is_none() {
+            // These sessions rank above their rows. Any other row only moves up, so that an ascending search finds it.
+            let is_ahead = |session: &StoredSession| {
+                self.waiting(session).first().is_some_and(|first| Some(first.arrival) <= query.until_of(&session.name))
+            };
+            let (selected, matcher) = (self.selected_sessions(query)?, self.matcher(query, None));
+            for session in self.selected_or_unindexed(selected.as_deref()) {
+                let is_candidate = session.last_arrival() > after && matcher.admits_any(&session.digest);
+                if is_candidate && (selected.is_some() || is_ahead(session)) {
+                    add(found, session)?;
+                }
+            }
+            search.trim(found);
+            if selected.is_some() {
+                return Ok(None);
+            }
+        }
+        if search.reached >= search.ceiling {
+            // Only a session that has got events since the read began can rank below its row.
+            search.reached = search.reached.max(last.min(*query.untils().start()));
+        }
+        // The search must outrun the rows that publishers add.
+        let budget = SEARCH_COST_MAX / 2 + SESSION_COST * last.saturating_sub(search.paused_at);
+        let range = (search.reached + 1, last);
+        let reached = self.search_rows(range, false, budget, query, &mut |session| add(found, session))?;
+        search.trim(found);
+        Ok(reached.map(|reached| OldestSearch { reached, paused_at: last, ..search }))
+    }
+
+    pub(super) fn selected_or_unindexed<'a>(&'a self, selected: Option<&'a [StoredSession]>) -> Vec<&'a StoredSession> {
+        match selected {
+            Some(selected) => selected.iter().collect(),
+            None => self.unindexed.values().map(|open| open.session()).collect(),
+        }
+    }
+
+    fn may_match(&self, session: &StoredSession, query: &dyn IndexQuery) -> bool {
+        self.matcher(query, Some(&session.name)).admits_any(&session.digest)
+    }
+
+    /// Visits the matching rows whose last arrival number is in `[low, high]`. If `visit` or the budget ends the search,
+    /// returns the number that it has reached.
+    fn search_rows(
+        &self,
+        (low, high): (u64, u64),
+        is_descending: bool,
+        budget: u64,
+        query: &dyn IndexQuery,
+        visit: &mut dyn FnMut(&StoredSession) -> rusqlite::Result<bool>,
+    ) -> rusqlite::Result<Option<u64>> {
+        let order = if is_descending { "DESC" } else { "ASC" };
+        let zones = format!("SELECT number, digest FROM zone WHERE number BETWEEN ?1 AND ?2 ORDER BY number {order}");
+        let rows = format!("{} {order}", select_sessions!("last_arrival BETWEEN ?1 AND ?2 ORDER BY last_arrival"));
+        let (mut zones, mut rows) = (self.connection.prepare_cached(&zones)?, self.connection.prepare_cached(&rows)?);
+        let mut zones = zones.query([low, high].map(|arrival| clamped(arrival / ZONE_ARRIVALS)))?;
+        let (matcher, mut cost) = (self.matcher(query, None), 0);
+        while let Some(zone) = zones.next()? {
+            let number = unsigned(zone, 0)?;
+            let start = number * ZONE_ARRIVALS;
+            let (first, last) = (start.max(low), (start + (ZONE_ARRIVALS - 1)).min(high));
+            if matcher.admits_any(&zone_digest(blob(zone, 1), number)) {
+                let mut rows = rows.query([first, last].map(clamped))?;
+                while let Some(row) = rows.next()? {
+                    let session = StoredSession::of_row(row)?;
+                    cost += SESSION_COST + session.name.len() as u64 / NAME_BYTES_PER_COST;
+                    let is_match = matcher.admits_any(&session.digest) && self.may_match(&session, query);
+                    if (is_match && !visit(&session)?) || cost >= budget {
+                        return unsigned(row, StoredSession::LAST_ARRIVAL_COLUMN).map(Some);
+                    }
+                }
+            }
+            cost += 1;
+            if cost >= budget {
+                return Ok(Some(if is_descending { first } else { last }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn zone_digest(blob: &[u8], zone: u64) -> EventDigest {
+    EventDigest::unpack(blob, zone).unwrap_or_else(|| EventDigest::unknown((0, u64::MAX)))
+}

@@ -1,0 +1,182 @@
+//! The index by arrival: the session and label of every event, in *chunks* of consecutive events.
+//!
+//! A chunk's key is the last arrival number of the chunk before it, which shows a scan that one is missing. The scan then
+//! reads the segments instead. The newest chunk is in memory, and is saved whenever a session's entries are.
+
+use rusqlite::{OptionalExtension, params};
+
+use super::HistoryDatabase;
+use super::digest::EventDigest;
+use super::labels::{LabelId, UNLABELLED};
+use super::packing::{BlobReader, BlobWriter, blob};
+use super::query::IndexMatcher;
+use super::rows::{clamped, unsigned};
+
+pub(super) const CHUNK_EVENTS: usize = if cfg!(test) { 5 } else { 1024 };
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ChunkEntry {
+    pub(super) arrival: u64,
+    pub(super) session: u64,
+    pub(super) label: LabelId,
+}
+
+impl ChunkEntry {
+    /// Returns the entry for rows that are missing up to `arrival`. No session has its id.
+    pub(super) fn missing(arrival: u64) -> Self {
+        Self { arrival, session: 0, label: UNLABELLED }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct NewestChunk {
+    after: u64,
+    digest: EventDigest,
+    entries: Vec<ChunkEntry>,
+}
+
+impl NewestChunk {
+    pub(super) fn new(after: u64) -> Self {
+        Self { after, digest: EventDigest::EMPTY, entries: Vec::new() }
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.after.max(self.digest.last_arrival())
+    }
+
+    /// Adds an entry, unless the index already has it.
+    pub(super) fn add(&mut self, entry: ChunkEntry, time_ms: i64) {
+        if entry.arrival > self.end() {
+            self.digest.add(entry.arrival, time_ms, entry.label);
+            self.entries.push(entry);
+        }
+    }
+}
+
+/// Receives entries, and the arrival number up to which they are complete. Returns whether to continue.
+type ChunkVisitor<'a> = dyn FnMut(&[ChunkEntry], u64) -> rusqlite::Result<bool> + 'a;
+
+impl HistoryDatabase {
+    /// Loads the newest chunk, which must reach `indexed_until`.
+    pub(super) fn load_chunk(&mut self, indexed_until: u64) -> rusqlite::Result<()> {
+        let select = "SELECT follows, digest FROM chunk ORDER BY follows DESC LIMIT 1";
+        let newest = self.connection.query_row(select, [], |row| Ok((unsigned(row, 0)?, blob(row, 1).to_vec())));
+        self.chunk = NewestChunk::new(indexed_until);
+        if let Some((after, digest)) = newest.optional()?
+            && let Some(digest) = EventDigest::unpack(&digest, after)
+            && digest.last_arrival() >= indexed_until
+            && let Some(entries) = self.chunk_entries(after)?
+        {
+            self.chunk = NewestChunk { after, digest, entries };
+        }
+        Ok(())
+    }
+
+    /// Begins a new chunk if the newest is full.
+    pub(super) fn rotate_chunk(&mut self) -> rusqlite::Result<()> {
+        if self.chunk.entries.len() >= CHUNK_EVENTS {
+            self.save_chunk()?;
+            self.chunk = NewestChunk::new(self.chunk.end());
+        }
+        Ok(())
+    }
+
+    pub(super) fn save_chunk(&self) -> rusqlite::Result<()> {
+        let NewestChunk { after, digest, entries } = &self.chunk;
+        let (mut writer, mut previous) = (BlobWriter::default(), ChunkEntry::missing(*after));
+        for entry in entries {
+            writer.number(entry.arrival - previous.arrival);
+            writer.near(entry.session.cast_signed(), previous.session.cast_signed());
+            writer.number(entry.label.into());
+            previous = *entry;
+        }
+        for (replace, blob) in [
+            ("REPLACE INTO chunk VALUES (?1, ?2)", digest.pack(*after)),
+            ("REPLACE INTO chunk_content VALUES (?1, ?2)", writer.finish(*after)),
+        ] {
+            self.connection.prepare_cached(replace)?.execute(params![after.cast_signed(), blob])?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the chunks that end at or before `arrival`, except the newest.
+    pub(super) fn delete_chunks(&self, arrival: u64) -> rusqlite::Result<()> {
+        for table in ["chunk_content", "chunk"] {
+            let kept = "SELECT max(follows) FROM chunk WHERE follows <= ?1";
+            let delete = format!("DELETE FROM {table} WHERE follows < ({kept})");
+            self.connection.prepare_cached(&delete)?.execute([clamped(arrival)])?;
+        }
+        Ok(())
+    }
+
+    fn chunk_entries(&self, after: u64) -> rusqlite::Result<Option<Vec<ChunkEntry>>> {
+        let mut select = self.connection.prepare_cached("SELECT entries FROM chunk_content WHERE follows = ?1")?;
+        Ok(select.query_row([after.cast_signed()], |row| Ok(unpack(blob(row, 0), after))).optional()?.flatten())
+    }
+
+    /// Visits the entries above `done`. A chunk without a wanted event appears empty.
+    pub(super) fn chunks(
+        &self,
+        mut done: u64,
+        matcher: &IndexMatcher<'_>,
+        visit: &mut ChunkVisitor<'_>,
+    ) -> rusqlite::Result<()> {
+        let mut visit = |entries: &[ChunkEntry], done: &mut u64, end: u64| {
+            let first = entries.partition_point(|entry| entry.arrival <= *done);
+            *done = end;
+            visit(&entries[first..], end)
+        };
+        while done < self.chunk.after {
+            let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 \
+                          AND follows >= (SELECT max(follows) FROM chunk WHERE follows <= ?1) ORDER BY follows";
+            let mut statement = self.connection.prepare_cached(select)?;
+            let mut rows = statement.query([done, self.chunk.after].map(clamped))?;
+            while let Some(row) = rows.next()? {
+                let after = unsigned(row, 0)?;
+                let digest = EventDigest::unpack(blob(row, 1), after);
+                let Some(digest) = digest.filter(|digest| after <= done && done < digest.last_arrival()) else { break };
+                let entries = if matcher.admits_any(&digest) { self.chunk_entries(after)? } else { Some(Vec::new()) };
+                let Some(entries) = entries else { break };
+                if !visit(&entries, &mut done, digest.last_arrival())? {
+                    return Ok(());
+                }
+            }
+            if done < self.chunk.after {
+                let entries = self.entries_from_segments(done, self.chunk.after)?;
+                let end = entries.last().map_or(self.chunk.after, |last| last.arrival);
+                if !visit(&entries, &mut done, end)? {
+                    return Ok(());
+                }
+            }
+        }
+        visit(&self.chunk.entries, &mut done, u64::MAX).map(drop)
+    }
+
+    /// Returns about a chunk's worth of the first entries in `(after, until]`.
+    fn entries_from_segments(&self, after: u64, until: u64) -> rusqlite::Result<Vec<ChunkEntry>> {
+        let mut entries = Vec::new();
+        self.scan_segments(after, until, &mut |row| {
+            entries.push(row.map_or_else(ChunkEntry::missing, |row| ChunkEntry {
+                arrival: row.head.place.arrival,
+                session: row.head.session,
+                label: row.head.place.label,
+            }));
+            Ok(entries.len() < CHUNK_EVENTS)
+        })?;
+        Ok(entries)
+    }
+}
+
+fn unpack(blob: &[u8], after: u64) -> Option<Vec<ChunkEntry>> {
+    let (mut reader, mut entry) = (BlobReader::new(blob, after)?, ChunkEntry::missing(after));
+    let mut entries = Vec::with_capacity(CHUNK_EVENTS);
+    while !reader.rest().is_empty() {
+        entry = ChunkEntry {
+            arrival: entry.arrival.checked_add(reader.number()?)?,
+            session: reader.near(entry.session.cast_signed())?.cast_unsigned(),
+            label: reader.number()?.try_into().ok()?,
+        };
+        entries.push(entry);
+    }
+    Some(entries)
+}

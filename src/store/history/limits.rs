@@ -1,0 +1,54 @@
+//! The size and age limits of `history.db`, and how they are divided.
+
+use std::time::Duration;
+
+/// A segment takes this share of the size limit or of the age limit, whichever it reaches first.
+const SEGMENTS: u64 = 64;
+const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+const SEGMENT_BYTES_MAX: u64 = 32 << 20;
+/// Room for the lock file and the index of the write-ahead log.
+const SMALL_FILES_BYTES: u64 = 64 << 10;
+const LOG_BYTES_MAX: u64 = 16 << 20;
+const TOMBSTONE_BYTES_MAX: u64 = 16 << 20;
+
+/// `AEP_HISTORY_BYTES` and `AEP_HISTORY_AGE`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RetentionLimits {
+    pub(crate) bytes: u64,
+    pub(crate) age: Duration,
+}
+
+impl RetentionLimits {
+    /// Returns the size at which the write-ahead log is copied into the database. Its file may be twice as large.
+    pub(super) fn log_bytes(self) -> u64 {
+        (self.bytes / 16).min(LOG_BYTES_MAX)
+    }
+
+    pub(super) fn segment_bytes(self) -> u64 {
+        (self.bytes / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)
+    }
+
+    /// Returns the bytes that the database file may have. A dropped segment passes through the write-ahead log.
+    pub(super) fn file_bytes(self) -> u64 {
+        self.bytes.saturating_sub(2 * self.log_bytes() + self.segment_bytes() + SMALL_FILES_BYTES)
+    }
+
+    /// Returns the bytes in use above which a segment is dropped. The rest is room for the next commits.
+    pub(super) fn used_bytes(self) -> u64 {
+        self.file_bytes().saturating_sub(self.segment_bytes())
+    }
+
+    /// Returns the bytes of tombstones above which the oldest are dropped.
+    pub(super) fn tombstone_bytes(self) -> u64 {
+        (self.bytes / 32).min(TOMBSTONE_BYTES_MAX)
+    }
+
+    /// Returns for how long a segment takes events.
+    pub(super) fn segment_ms(self) -> u64 {
+        (self.age_ms() / SEGMENTS).max(1)
+    }
+
+    pub(super) fn age_ms(self) -> u64 {
+        u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX)
+    }
+}

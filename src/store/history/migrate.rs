@@ -1,0 +1,117 @@
+//! Builds the indexes of schema 3 from the events of schema 2, which stay where they are.
+//!
+//! The migration commits in steps, so it needs little memory and log space, and continues after a crash. It is unfinished
+//! while the table `place` exists. Schema 2 did not record whose events it removed, so those losses are unattributed.
+
+use rusqlite::{OptionalExtension, Row};
+
+use super::HistoryDatabase;
+use super::checksum::StoredText;
+use super::chunks::ChunkEntry;
+use super::index::INDEX_LAG;
+use super::rows::{EventPlace, HistoryResult, NO_PLACEMENT, StoredSession, unsigned};
+
+/// The sessions or events of one commit.
+const STEP_ROWS: usize = if cfg!(test) { 7 } else { 4096 };
+
+/// Returns the label of an event, given its JSON text.
+pub(crate) type EventLabeller<'a> = dyn FnMut(&[u8]) -> String + 'a;
+
+impl HistoryDatabase {
+    /// Takes one step of the migration. Returns whether there was any work.
+    pub(super) fn migrate_some(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<bool> {
+        let Some(done) = self.migrated_until else { return Ok(false) };
+        self.remove(|database| {
+            if database.connection.table_exists(None, "old_session")? {
+                database.migrate_sessions()?;
+            } else if database.must_index(INDEX_LAG) || !database.migrate_events(done, label_of)? {
+                if database.unindexed.is_empty() {
+                    return Ok(database.end_migration()?);
+                }
+                database.index_oldest()?;
+            }
+            Ok(())
+        })?;
+        Ok(true)
+    }
+
+    /// Moves some sessions to the new tables, as they were before their first retained event.
+    fn migrate_sessions(&mut self) -> rusqlite::Result<()> {
+        let select = "SELECT id, name, agent, lowest_epoch, lowest_seq, removed_epoch, removed_seq, \
+                      removed_unsequenced FROM old_session ORDER BY id LIMIT 1";
+        for _ in 0..STEP_ROWS {
+            let next = self.connection.prepare_cached(select)?.query_row([], |row| self.old_session(row)).optional()?;
+            let Some(mut session) = next else { return self.connection.execute_batch("DROP TABLE old_session") };
+            self.create_session(&mut session)?;
+            let delete = "DELETE FROM old_session WHERE id = ?1";
+            self.connection.prepare_cached(delete)?.execute([session.id.cast_signed()])?;
+        }
+        Ok(())
+    }
+
+    fn old_session(&self, row: &Row<'_>) -> rusqlite::Result<StoredSession> {
+        let mut session = StoredSession::new(unsigned(row, 0)?, row.get(1)?, unsigned(row, 2)?);
+        session.lowest = (row.get(3)?, row.get(4)?);
+        session.removed = row.get::<_, Option<i64>>(5)?.zip(row.get(6)?).zip(row.get(7)?);
+        if session.id <= self.bounds.removed {
+            let select = format!("SELECT {} FROM place WHERE session = ?1 AND arrival <= ?2", EventPlace::COLUMNS);
+            let mut statement = self.connection.prepare_cached(&select)?;
+            let values = [session.id, self.bounds.removed].map(u64::cast_signed);
+            for place in statement.query_map(values, EventPlace::of_row)? {
+                let place = place?;
+                session.removed = session.removed.max(Some((place.placement, !place.is_sequenced)));
+            }
+            session.removed_arrival = self.bounds.removed;
+        }
+        session.highest = session.removed.map_or(NO_PLACEMENT, |(placement, _)| placement);
+        Ok(session)
+    }
+
+    /// Indexes some events after `done`. Returns whether there were any.
+    fn migrate_events(&mut self, mut done: u64, label_of: &mut EventLabeller<'_>) -> rusqlite::Result<bool> {
+        let (mut events, mut bytes, begun) = (Vec::new(), 0, done);
+        self.scan_segments(done, u64::MAX, &mut |row| {
+            match row.map(|row| (row.head, row.text())) {
+                Ok((_, StoredText::Erased)) => {}
+                Ok((head, StoredText::Damaged)) => events.push((head.session, head.place, String::new())),
+                Ok((head, StoredText::Intact(json, _))) => {
+                    bytes += json.len();
+                    events.push((head.session, head.place, label_of(json)));
+                }
+                Err(until) => events.extend(self.missing_events(done, until)?),
+            }
+            done = row.map_or_else(|until| until, |row| row.head.place.arrival);
+            Ok(events.len() < STEP_ROWS && bytes < STEP_ROWS << 10)
+        })?;
+        for (session, place, label) in events {
+            self.rotate_chunk()?;
+            let label = self.labels.number(&label);
+            if let Some(full) = self.reenter(session, EventPlace { label, ..place })? {
+                self.index_session(&full)?;
+            }
+        }
+        self.bounds.last = self.bounds.last.max(done);
+        self.migrated_until = Some(done);
+        Ok(done > begun)
+    }
+
+    /// Returns entries for the damaged rows in `(after, until]`, so that reads continue to report them.
+    fn missing_events(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, EventPlace, String)>> {
+        let columns = EventPlace::COLUMNS;
+        let select =
+            format!("SELECT {columns}, session FROM place WHERE arrival > ?1 AND arrival <= ?2 ORDER BY arrival");
+        let mut statement = self.connection.prepare_cached(&select)?;
+        let listed = statement.query_map([after, until].map(u64::cast_signed), |row| {
+            Ok((unsigned(row, 6)?, EventPlace::of_row(row)?, String::new()))
+        })?;
+        let ChunkEntry { arrival, session, .. } = ChunkEntry::missing(until);
+        listed.chain([Ok((session, EventPlace { arrival, ..EventPlace::default() }, String::new()))]).collect()
+    }
+
+    fn end_migration(&mut self) -> rusqlite::Result<()> {
+        self.migrated_until = None;
+        self.save_chunk()?;
+        // The table holds no text, and overwriting it would pass all of its pages through the log at once.
+        self.connection.execute_batch("PRAGMA secure_delete = FAST; DROP TABLE place; PRAGMA secure_delete = ON")
+    }
+}

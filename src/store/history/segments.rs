@@ -1,0 +1,165 @@
+//! Opens and closes segments, and keeps the times from which they age.
+//!
+//! If a segment was opened in the future, the clock was wrong then or is wrong now. The segment then ages from the moment
+//! when that was noticed, but keeps its own times in case the clock returns to them.
+
+use rusqlite::params;
+
+use super::HistoryDatabase;
+use super::append::ROW_BYTES;
+use super::checksum::{ERASED_SUM, SegmentRow};
+use super::rows::{EventPlace, HistoryResult, RemovalCause, RemovedAmount, unsigned};
+use super::schema::SEGMENT_COLUMNS;
+use super::upkeep::STEP_BYTES;
+
+/// A table of consecutive events, with its statements.
+#[derive(Debug)]
+pub(super) struct SegmentTable {
+    /// The time of day at which the segment took its first event, or 0 for a segment of schema 1.
+    opened_ms: u64,
+    /// The time of day from which the segment takes no further event.
+    closes_ms: u64,
+    /// The time of day since which `opened_ms` has been in the future.
+    doubted_ms: Option<u64>,
+    /// Set once the segment has expired.
+    pub(super) removal_cause: Option<RemovalCause>,
+    /// False for a segment of schema 2, which takes no further event.
+    has_labels: bool,
+    pub(super) insert: String,
+    pub(super) select_one: String,
+    pub(super) select_after: String,
+}
+
+impl SegmentTable {
+    fn new(first: u64, opened_ms: u64, closes_ms: u64, has_labels: bool) -> Self {
+        let added = if has_labels { "label, outline" } else { "0, 0" };
+        let select = format!("SELECT {}, {}, {added} FROM event_{first}", EventPlace::COLUMNS, SegmentRow::COLUMNS);
+        Self {
+            opened_ms,
+            closes_ms,
+            doubted_ms: None,
+            removal_cause: None,
+            has_labels,
+            insert: format!(
+                "INSERT INTO event_{first} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13)"
+            ),
+            select_one: format!("{select} WHERE arrival = ?1"),
+            select_after: format!("{select} WHERE arrival > ?1 ORDER BY arrival"),
+        }
+    }
+
+    /// Returns the time of day from which the age limit counts.
+    pub(super) fn aged_from_ms(&self) -> u64 {
+        self.doubted_ms.unwrap_or(self.closes_ms)
+    }
+}
+
+impl HistoryDatabase {
+    pub(super) fn load_segments(&mut self) -> rusqlite::Result<()> {
+        let select = "SELECT first_arrival, opened_ms, closes_ms, doubted_ms, removal_cause FROM segment";
+        let mut statement = self.connection.prepare(select)?;
+        let segments = statement.query_map([], |row| {
+            let first = unsigned(row, 0)?;
+            let has_labels = self.connection.column_exists(None, format!("event_{first}").as_str(), "label")?;
+            let mut segment = SegmentTable::new(first, unsigned(row, 1)?, unsigned(row, 2)?, has_labels);
+            segment.doubted_ms = row.get::<_, Option<i64>>(3)?.map(i64::cast_unsigned);
+            let cause =
+                |number| if number == RemovalCause::Age as i64 { RemovalCause::Age } else { RemovalCause::Size };
+            segment.removal_cause = row.get::<_, Option<i64>>(4)?.map(cause);
+            Ok((first, segment))
+        })?;
+        self.segments = segments.collect::<rusqlite::Result<_>>()?;
+        self.segment_bytes = match self.segments.last_key_value() {
+            Some((first, _)) => {
+                let select = format!("SELECT coalesce(sum(length(json) + {ROW_BYTES}), 0) FROM event_{first}");
+                self.connection.query_row(&select, [], |row| unsigned(row, 0))?
+            }
+            None => 0,
+        };
+        Ok(())
+    }
+
+    /// Begins a segment at `arrival`, unless the newest one can take another event.
+    pub(super) fn rotate_segment(&mut self, arrival: u64, now_ms: u64) -> rusqlite::Result<()> {
+        let newest = self.segments.values().next_back();
+        let open = newest.filter(|newest| now_ms < newest.closes_ms && !self.is_in_future(newest, now_ms));
+        let is_usable = open.is_some_and(|open| open.has_labels && open.removal_cause.is_none());
+        if is_usable && self.segment_bytes < self.limits.segment_bytes() {
+            return Ok(());
+        }
+        let closes_ms = now_ms + self.limits.segment_ms();
+        if open.is_some() {
+            self.close_newest_segment(now_ms)?;
+        }
+        self.connection.execute(&format!("CREATE TABLE event_{arrival} {SEGMENT_COLUMNS}"), [])?;
+        let insert = "INSERT INTO segment (first_arrival, opened_ms, closes_ms) VALUES (?1, ?2, ?3)";
+        self.connection.execute(insert, [arrival, now_ms, closes_ms].map(u64::cast_signed))?;
+        self.segments.insert(arrival, SegmentTable::new(arrival, now_ms, closes_ms, true));
+        self.segment_bytes = 0;
+        Ok(())
+    }
+
+    /// Sets the newest segment's closing time to now, or to its opening time if the clock has been set back.
+    fn close_newest_segment(&mut self, now_ms: u64) -> rusqlite::Result<()> {
+        let Some((first, newest)) = self.segments.iter_mut().next_back() else { return Ok(()) };
+        newest.closes_ms = now_ms.max(newest.opened_ms);
+        let update = "UPDATE segment SET closes_ms = ?2 WHERE first_arrival = ?1";
+        self.connection.execute(update, [*first, newest.closes_ms].map(u64::cast_signed)).map(drop)
+    }
+
+    /// Returns whether the newest segment would stay open for too long, because the age limit has been lowered.
+    fn closes_too_late(&self, now_ms: u64) -> bool {
+        self.segments.last_key_value().is_some_and(|(_, newest)| {
+            newest.closes_ms.saturating_sub(now_ms.max(newest.opened_ms)) > self.limits.segment_ms()
+        })
+    }
+
+    /// Adjusts the segments to a clock that has jumped, and to a lowered age limit.
+    pub(super) fn correct_segment_times(&mut self, now_ms: u64) -> HistoryResult<()> {
+        let changed = self.segments.iter().filter_map(|(first, segment)| {
+            let since_ms = segment.doubted_ms.map_or(now_ms, |doubted| doubted.min(now_ms));
+            let doubted_ms = self.is_in_future(segment, now_ms).then_some(since_ms);
+            (doubted_ms != segment.doubted_ms).then_some((*first, doubted_ms))
+        });
+        let changed: Vec<_> = changed.collect();
+        if changed.is_empty() && !self.closes_too_late(now_ms) {
+            return Ok(());
+        }
+        self.remove(|database| {
+            for (first, doubted_ms) in changed {
+                let update = "UPDATE segment SET doubted_ms = ?2 WHERE first_arrival = ?1";
+                database.connection.execute(update, params![first.cast_signed(), doubted_ms.map(u64::cast_signed)])?;
+                database.segments.entry(first).and_modify(|segment| segment.doubted_ms = doubted_ms);
+            }
+            if database.closes_too_late(now_ms) {
+                database.close_newest_segment(now_ms)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn is_in_future(&self, segment: &SegmentTable, now_ms: u64) -> bool {
+        segment.opened_ms.saturating_sub(now_ms) > self.limits.segment_ms()
+    }
+
+    /// Returns one step's worth of a segment's arrival numbers from `start` on, each with what removing its row removes.
+    pub(super) fn step_of_rows(&self, first: u64, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
+        let select = format!(
+            "SELECT arrival, length(json), text_sum IS ?2 FROM event_{first} WHERE arrival >= ?1 ORDER BY arrival"
+        );
+        let mut statement = self.connection.prepare_cached(&select)?;
+        let mut rows = statement.query(params![start, ERASED_SUM])?;
+        let (mut found, mut total) = (Vec::new(), 0);
+        while total < STEP_BYTES
+            && let Some(row) = rows.next()?
+        {
+            let (bytes, is_erased) = (unsigned(row, 1).unwrap_or(0), row.get(2)?);
+            found.push((
+                row.get(0)?,
+                if is_erased { RemovedAmount::default() } else { RemovedAmount { events: 1, bytes } },
+            ));
+            total += ROW_BYTES + bytes;
+        }
+        Ok(found)
+    }
+}

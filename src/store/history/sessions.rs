@@ -1,0 +1,134 @@
+//! Reads and writes the rows of sessions. Names have their own table, which an erasure must rebuild (`scrub.rs`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rusqlite::{OptionalExtension, params};
+
+use super::HistoryDatabase;
+use super::query::{IndexQuery, NamePattern};
+use super::rows::{HistoryResult, StoredSession, select_sessions};
+
+/// The cache of names is emptied when it has this many.
+const CACHED_NAMES_MAX: usize = 16 << 10;
+/// Longer names are not cached.
+const CACHED_NAME_BYTES_MAX: usize = 256;
+/// If a query's patterns cover more sessions than this, or more bytes of names, the sessions are searched for instead.
+const SELECTED_MAX: usize = if cfg!(test) { 3 } else { 256 };
+const SELECTED_BYTES_MAX: usize = 1 << 20;
+
+impl HistoryDatabase {
+    /// Returns the summary of a session, even if all of its events have expired.
+    pub(crate) fn session(&self, name: &str) -> HistoryResult<Option<StoredSession>> {
+        Ok(self.unswept_session(name)?.map(|session| self.without_removed(session)).transpose()?)
+    }
+
+    /// Returns a summary that may still include expired events.
+    fn unswept_session(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
+        match self.unindexed.get(name) {
+            Some(open) => Ok(Some(open.session().clone())),
+            None => self.session_row(name),
+        }
+    }
+
+    /// Returns a session's row, which does not include its waiting entries.
+    pub(super) fn session_row(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
+        let mut select = self.connection.prepare_cached(select_sessions!("name = ?1"))?;
+        select.query_row([name], StoredSession::of_row).optional()
+    }
+
+    /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
+    pub(super) fn selected_sessions(&self, query: &dyn IndexQuery) -> rusqlite::Result<Option<Vec<StoredSession>>> {
+        let Some(patterns) = query.patterns(SELECTED_MAX) else { return Ok(None) };
+        let (mut names, mut bytes) = (BTreeSet::new(), 0);
+        let mut select = self.connection.prepare_cached("SELECT name FROM name WHERE name >= ?1 ORDER BY name")?;
+        for pattern in patterns {
+            match pattern {
+                NamePattern::Exact(name) => _ = names.insert(name.to_owned()),
+                NamePattern::Prefix(prefix) => {
+                    let mut rows = select.query_map([prefix], |row| row.get::<_, String>(0))?;
+                    while let Some(name) = rows.next().transpose()?.filter(|name| name.starts_with(prefix)) {
+                        bytes += name.len();
+                        names.insert(name);
+                        if names.len() > SELECTED_MAX || bytes > SELECTED_BYTES_MAX {
+                            return Ok(None);
+                        }
+                    }
+                }
+            }
+        }
+        let wanted = names.iter().filter(|name| query.until_of(name).is_some());
+        wanted.filter_map(|name| self.unswept_session(name).transpose()).collect::<Result<_, _>>().map(Some)
+    }
+
+    /// Returns true only if each wanted session's events arrived in the order of their positions.
+    pub(crate) fn is_in_order(&self, query: &dyn IndexQuery) -> HistoryResult<bool> {
+        let are_in_order = |sessions: Vec<StoredSession>| sessions.iter().all(|session| !session.is_disordered);
+        Ok(self.bounds.disordered <= self.bounds.removed || self.selected_sessions(query)?.is_some_and(are_in_order))
+    }
+
+    pub(super) fn name_of(&self, id: u64) -> rusqlite::Result<Option<Arc<str>>> {
+        let mut names = self.names.borrow_mut();
+        if let Some(name) = names.get(&id) {
+            return Ok(name.clone());
+        }
+        let mut statement = self.connection.prepare_cached("SELECT name FROM name WHERE id = ?1")?;
+        let name: Option<Arc<str>> = statement.query_row([id.cast_signed()], |row| row.get(0)).optional()?;
+        if names.len() >= CACHED_NAMES_MAX {
+            names.clear();
+        }
+        if name.as_ref().is_none_or(|name| name.len() <= CACHED_NAME_BYTES_MAX) {
+            names.insert(id, name.clone());
+        }
+        Ok(name)
+    }
+
+    pub(super) fn create_session(&mut self, session: &mut StoredSession) -> rusqlite::Result<()> {
+        let values = params![session.id.cast_signed(), session.name];
+        self.connection.prepare_cached("REPLACE INTO name VALUES (?1, ?2)")?.execute(values)?;
+        self.save_session(session)
+    }
+
+    pub(super) fn save_session(&mut self, session: &mut StoredSession) -> rusqlite::Result<()> {
+        let StoredSession { id, agent, lowest, highest, removed, removed_arrival, is_disordered, .. } = *session;
+        let digest = session.digest.pack(id);
+        let numbers = [id, agent, session.digest.first_arrival(), session.digest.last_arrival(), removed_arrival];
+        let [id, agent, first, last, lost] = numbers.map(u64::cast_signed);
+        let (removed, unsequenced) = removed.unzip();
+        let (epoch, seq) = removed.unzip();
+        let ((low_epoch, low_seq), (high_epoch, high_seq)) = (lowest, highest);
+        let values = params![
+            id,
+            agent,
+            first,
+            last,
+            lost,
+            low_epoch,
+            low_seq,
+            high_epoch,
+            high_seq,
+            epoch,
+            seq,
+            unsequenced,
+            is_disordered,
+            digest
+        ];
+        let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14)";
+        self.connection.prepare_cached(replace)?.execute(values)?;
+        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
+        session.counted_bytes = session.tombstone_bytes();
+        self.tombstone_bytes = self.tombstone_bytes.saturating_add(session.counted_bytes);
+        Ok(())
+    }
+
+    /// Deletes the row and the name of a session that has no waiting entries.
+    pub(super) fn forget_session(&mut self, session: &StoredSession) -> rusqlite::Result<()> {
+        self.connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
+        self.delete_name(session.id)?;
+        self.names.get_mut().remove(&session.id);
+        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
+        self.bounds.forgotten = self.bounds.forgotten.max(session.last_arrival());
+        self.has_unsaved_bounds = true;
+        Ok(())
+    }
+}

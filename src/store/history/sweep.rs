@@ -1,0 +1,175 @@
+//! Removes expired events from their sessions' indexes, and keeps what each session has lost.
+//!
+//! Entries are deleted late and in bulk, for the reason that they are written in bulk. Until then, a query corrects a
+//! session's summary itself. The row of a session without events stays as its *tombstone*.
+
+use rusqlite::{OptionalExtension, Params};
+
+use super::HistoryDatabase;
+use super::blocks::IndexBlock;
+use super::digest::EventDigest;
+use super::query::IndexQuery;
+use super::rows::{EventPlace, HistoryResult, PlaceOrder, StoredSession, clamped, select_sessions};
+
+/// The sessions and blocks that one commit rewrites.
+const STEP_ROWS: usize = if cfg!(test) { 3 } else { 32 };
+
+/// Takes an expired event out of its session's summary.
+fn subtract(session: &mut StoredSession, place: &EventPlace) {
+    session.digest.subtract(place.label, 1);
+    session.removed = session.removed.max(Some((place.placement, !place.is_sequenced)));
+    session.removed_arrival = session.removed_arrival.max(place.arrival);
+}
+
+impl HistoryDatabase {
+    /// Returns up to `count` of a session's blocks with an expired entry, and the first arrival number of the others.
+    fn expired_blocks(&self, session: &StoredSession, count: usize) -> rusqlite::Result<(Vec<IndexBlock>, u64)> {
+        let (mut expired, mut first) = (Vec::new(), EventDigest::NO_ARRIVAL);
+        self.blocks(session.id, PlaceOrder::After(None), &mut |block| {
+            if block.digest.first_arrival() <= self.bounds.removed && expired.len() < count {
+                expired.push(block);
+                return Ok(true);
+            }
+            first = first.min(block.digest.first_arrival());
+            Ok(session.is_disordered && first > self.bounds.removed)
+        })?;
+        Ok((expired, first))
+    }
+
+    /// Corrects a session's summary for the expired events that are still in its index.
+    pub(super) fn without_removed(&self, mut session: StoredSession) -> rusqlite::Result<StoredSession> {
+        let removed = self.bounds.removed;
+        if session.digest.first_arrival() > removed {
+            return Ok(session);
+        }
+        let (blocks, mut first) = self.expired_blocks(&session, usize::MAX)?;
+        let mut correct = |session: &mut StoredSession, places: &[EventPlace]| {
+            for place in places {
+                if place.arrival <= removed {
+                    subtract(session, place);
+                } else {
+                    first = first.min(place.arrival);
+                }
+            }
+        };
+        for (index, block) in blocks.iter().enumerate() {
+            // The next block has an expired entry too, so a block with a lower placement cannot hold the highest one.
+            let is_highest = |next: &IndexBlock| next.digest.last_arrival() > removed || next.last.0 == block.last.0;
+            if block.digest.last_arrival() > removed || blocks.get(index + 1).is_none_or(is_highest) {
+                correct(&mut session, &self.places_in(block)?);
+            } else {
+                block.digest.counts().iter().for_each(|(label, count)| session.digest.subtract(*label, *count));
+                session.removed_arrival = session.removed_arrival.max(block.digest.last_arrival());
+            }
+        }
+        let waiting = self.waiting(&session);
+        correct(&mut session, waiting);
+        session.digest.begin_at(first);
+        Ok(session)
+    }
+
+    /// Visits the wanted sessions that have lost an event above `after` to retention, until `visit` returns false.
+    pub(crate) fn losses(
+        &self,
+        after: u64,
+        query: &dyn IndexQuery,
+        visit: &mut dyn FnMut(&StoredSession) -> HistoryResult<bool>,
+    ) -> HistoryResult<()> {
+        let removed = self.bounds.removed;
+        let mut offer = |session: &StoredSession| {
+            let may_have_lost = session.removed_arrival > after || session.digest.first_arrival() <= removed;
+            if !may_have_lost || session.last_arrival() <= after || query.until_of(&session.name).is_none() {
+                return Ok(true);
+            }
+            let session = self.without_removed(session.clone())?;
+            if session.removed_arrival > after { visit(&session) } else { Ok(true) }
+        };
+        let selected = self.selected_sessions(query)?;
+        for session in self.selected_or_unindexed(selected.as_deref()) {
+            if !offer(session)? {
+                return Ok(());
+            }
+        }
+        if selected.is_some() {
+            return Ok(());
+        }
+        for select in [
+            select_sessions!("removed_arrival > 0 AND removed_arrival > ?1 AND +first_arrival > ?2"),
+            select_sessions!("first_arrival <= ?2 AND +last_arrival > ?1"),
+        ] {
+            let mut statement = self.connection.prepare_cached(select)?;
+            for session in statement.query_map([after, removed].map(clamped), StoredSession::of_row)? {
+                let session = session?;
+                if !self.unindexed.contains_key(&session.name) && !offer(&session)? {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the expired entries of some sessions whose oldest is at least `lag` events behind the removed ones.
+    /// Returns whether there were any.
+    pub(super) fn sweep(&mut self, lag: u64) -> HistoryResult<bool> {
+        // A damaged, negative number does not show that anything has expired.
+        let select = select_sessions!("first_arrival BETWEEN 0 AND ?1 ORDER BY first_arrival LIMIT 1");
+        let until = self.bounds.removed.saturating_sub(lag).cast_signed();
+        self.change_sessions(|database| database.first_session(select, [until]), Self::sweep_session)
+    }
+
+    /// Deletes some of the oldest tombstones if they exceed their limit. Returns whether it did.
+    pub(super) fn drop_tombstones(&mut self) -> HistoryResult<bool> {
+        let select = select_sessions!("last_arrival = 0 AND removed_arrival > 0 ORDER BY removed_arrival LIMIT 1");
+        let oldest = |database: &Self| {
+            let is_full = database.tombstone_bytes > database.limits.tombstone_bytes();
+            if is_full { database.first_session(select, []) } else { Ok(None) }
+        };
+        self.change_sessions(oldest, |database, session| database.forget_session(&session).map(|()| 1))
+    }
+
+    fn first_session(&self, select: &str, values: impl Params) -> rusqlite::Result<Option<StoredSession>> {
+        self.connection.prepare_cached(select)?.query_row(values, StoredSession::of_row).optional()
+    }
+
+    /// Applies `change`, which returns the rows that it wrote, to the sessions from `next` in one short commit.
+    fn change_sessions(
+        &mut self,
+        next: impl Fn(&Self) -> rusqlite::Result<Option<StoredSession>>,
+        change: fn(&mut Self, StoredSession) -> rusqlite::Result<usize>,
+    ) -> HistoryResult<bool> {
+        if next(self)?.is_none() {
+            return Ok(false);
+        }
+        self.has_remains = true;
+        self.remove(|database| {
+            let mut rows = 0;
+            while rows < STEP_ROWS
+                && let Some(session) = next(database)?
+            {
+                rows += if database.unindexed.contains_key(&session.name) {
+                    database.index_session(&session.name).map(|_| 1)?
+                } else {
+                    change(database, session)?
+                };
+            }
+            Ok(true)
+        })
+    }
+
+    fn sweep_session(&mut self, mut session: StoredSession) -> rusqlite::Result<usize> {
+        let (blocks, mut first) = self.expired_blocks(&session, STEP_ROWS)?;
+        for block in &blocks {
+            let mut places = self.take_block(session.id, block)?;
+            for place in places.extract_if(.., |place| place.arrival <= self.bounds.removed) {
+                subtract(&mut session, &place);
+                self.labels.on_removed(place.label);
+            }
+            first = places.iter().map(|place| place.arrival).fold(first, u64::min);
+            self.put_blocks(session.id, &places)?;
+        }
+        session.digest.begin_at(first);
+        session.is_disordered &= session.has_events();
+        self.save_session(&mut session)?;
+        Ok(1 + blocks.len())
+    }
+}

@@ -1,0 +1,87 @@
+//! What the indexes let a query skip, their limits, and damage to them.
+
+use super::*;
+
+/// Returns 300 events of three sessions, among which the session `rare` has the 100th and the 200th.
+fn with_rare_session() -> HistoryDatabase {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    for seq in 1..=300 {
+        let name = if matches!(seq, 100 | 200) { "rare" } else { ["a", "b", "c"][seq as usize % 3] };
+        let event = IncomingEvent { label: if seq == 150 { "failed" } else { "other" }, ..incoming(name, seq, "{}") };
+        database.write(|database| database.append(&event, 0)).unwrap();
+    }
+    while database.tidy().unwrap() {}
+    database
+}
+
+/// Reading any of the deleted rows would be reported as damage.
+#[test]
+fn queries_read_no_events_or_index_entries_that_they_can_skip() {
+    let mut database = with_rare_session();
+    let delete = "DELETE FROM event_1 WHERE arrival NOT IN (100, 150, 200);
+        DELETE FROM chunk_content WHERE follows != 145;
+        DELETE FROM block_content WHERE id IN (SELECT content FROM block WHERE arrival NOT BETWEEN 140 AND 200);";
+    database.connection.execute_batch(delete).unwrap();
+    let (by_label, by_time) = (TestQuery { label: "failed", ..ANY }, TestQuery { times: 150..=150, ..ANY });
+    assert_eq!(scanned(&database, 0, &by_label), [Some(150)]);
+    assert_eq!(scanned(&database, 0, &TestQuery { prefix: "r", ..ANY }), [Some(100), Some(200)]);
+    assert_eq!(listed(&database, &by_label), [(300, "a".into())]);
+    for query in [&by_label, &by_time] {
+        assert_eq!(positioned(&database, "a", PlaceOrder::Before, query), [Some(150)]);
+    }
+    let session = database.session("a").unwrap().unwrap();
+    assert_eq!(database.count(&session, &TestQuery { times: 0..=153, label: "other", ..ANY }), Ok(Some(50)));
+    assert!(!database.take_damage());
+}
+
+#[test]
+fn a_list_skips_whole_zones_of_sessions() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    (1..=120).for_each(|seq| _ = append(&mut database, &format!("s{seq}"), seq, "{}", 0).unwrap());
+    while database.tidy().unwrap() {}
+    // One search examines at most six sessions.
+    for query in [TestQuery { times: 0..=15, ..ANY }, TestQuery { prefix: "s15", ..ANY }] {
+        assert_eq!(database.latest_sessions(u64::MAX, 1, &query).unwrap().0, [(15, "s15".into())]);
+    }
+}
+
+#[test]
+fn events_are_found_although_their_labels_exceed_the_limit() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    for seq in 1..=40 {
+        let label = format!("{seq:02}\nagent");
+        database
+            .write(|database| database.append(&IncomingEvent { label: &label, ..incoming("s", seq, "{}") }, 0))
+            .unwrap();
+    }
+    assert_eq!(rows_in(&database, "label"), 12);
+    let query = TestQuery { label: "11\nagent", ..ANY };
+    assert_eq!(scanned(&database, 0, &query), Vec::from_iter([11].into_iter().chain(13..=40).map(Some)));
+    assert_eq!(database.count(&database.session("s").unwrap().unwrap(), &query), Ok(None));
+}
+
+#[test]
+fn damage_to_an_index_is_bypassed_or_reported() {
+    let query = TestQuery { label: "failed", ..ANY };
+    let columns = [
+        "chunk SET digest",
+        "chunk_content SET entries",
+        "zone SET digest",
+        "session SET digest",
+        "block SET digest",
+        "label SET content",
+        "block_content SET places",
+    ];
+    for column in columns {
+        let mut database = with_rare_session();
+        database.connection.execute(&format!("UPDATE {column} = zeroblob(9)"), []).unwrap();
+        database.forget_memory();
+        assert!(scanned(&database, 0, &query).contains(&Some(150)), "{column}");
+        assert!(listed(&database, &query).contains(&(300, "a".into())), "{column}");
+        let expected = Some(150).filter(|_| !column.ends_with("places"));
+        assert!(positioned(&database, "a", PlaceOrder::After, &query).contains(&expected), "{column}");
+        assert_eq!(append(&mut database, "a", 301, "{}", 0), Ok(true), "{column}");
+        assert_eq!(database.erase("a"), Ok(true), "{column}");
+        assert_eq!(database.take_removed(RemovalCause::Erasure).events, 101, "{column}");
+    }
+}

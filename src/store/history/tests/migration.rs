@@ -1,0 +1,57 @@
+//! Migrates the files that `tests/relay/stored/upgrade.rs` describes.
+
+use flate2::read::GzDecoder;
+
+use super::*;
+
+/// Unpacks the released files, and executes `change` on them.
+fn released(change: &str) -> TemporaryDirectory {
+    let directory = TemporaryDirectory::new();
+    fs::create_dir(&directory.0).unwrap();
+    for name in [HISTORY_FILE, LOG_FILE] {
+        let packed = fs::read(format!("{}/tests/relay/stored/5752bb7/{name}.gz", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        std::io::copy(&mut GzDecoder::new(&packed[..]), &mut fs::File::create(directory.0.join(name)).unwrap())
+            .unwrap();
+    }
+    Connection::open(directory.0.join(HISTORY_FILE)).unwrap().execute_batch(change).unwrap();
+    directory
+}
+
+fn contents(database: &HistoryDatabase) -> impl PartialEq + std::fmt::Debug + use<> {
+    let read = |name| (database.session(name), positioned(database, name, PlaceOrder::After, &EveryEvent));
+    let sessions = ["long", "unordered", "newest"].map(read);
+    (database.bounds(), scanned(database, 0, &EveryEvent), listed(database, &EveryEvent), sessions)
+}
+
+#[test]
+fn a_migration_continues_after_a_crash_at_any_step() {
+    let expected = contents(&open(&released(""), LIMITS).unwrap());
+    for steps in 0.. {
+        let directory = released("");
+        let connection = schema::open(&directory.0.join(HISTORY_FILE), LIMITS.log_bytes()).unwrap();
+        let mut database = HistoryDatabase::new(connection, DataDirectory::placeholder(), LIMITS);
+        database.load().unwrap();
+        if !(0..steps).all(|_| database.migrate_some(&mut label_of).unwrap()) {
+            return assert!(steps > 10);
+        }
+        drop(database);
+        assert_eq!(contents(&open(&directory, LIMITS).unwrap()), expected, "after {steps} steps");
+    }
+}
+
+#[test]
+fn schema_1_is_migrated_with_its_events() {
+    let directory = released("ALTER TABLE segment DROP COLUMN opened_ms; PRAGMA user_version = 1");
+    assert_eq!(contents(&open(&directory, LIMITS).unwrap()), contents(&open(&released(""), LIMITS).unwrap()));
+}
+
+#[test]
+fn an_event_that_was_damaged_before_the_migration_is_still_reported() {
+    let intact = open(&released(""), LIMITS).unwrap();
+    let first = *intact.segments.keys().next().unwrap();
+    let directory = released(&format!("UPDATE event_{first} SET seq = 999 WHERE arrival = {first} + 1"));
+    let database = open(&directory, LIMITS).unwrap();
+    let expected = [Some(first), None, Some(first + 2)];
+    assert_eq!(scanned(&database, 0, &EveryEvent)[..3], expected);
+    assert_eq!(positioned(&database, "long", PlaceOrder::After, &EveryEvent)[..3], expected);
+}

@@ -1,0 +1,105 @@
+//! Erasure and expiry in steps, tombstones, and clocks that are wrong.
+
+use super::*;
+
+fn contains(directory: &TemporaryDirectory, text: &str) -> bool {
+    memchr::memmem::find(&directory.contents(), text.as_bytes()).is_some()
+}
+
+#[test]
+fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
+    let directory = TemporaryDirectory::new();
+    let mut database = open(&directory, LIMITS).unwrap();
+    for seq in 0..40 {
+        let event = IncomingEvent { label: "secret-type\nsecret-agent", ..incoming("secret-name", seq, "secret-text") };
+        database.write(|database| database.append(&event, 0)).unwrap();
+        append(&mut database, &format!("old-{seq}"), 0, "{}", 0).unwrap();
+    }
+    let mut kept: Vec<_> = (1..=40).map(|number| Some(2 * number)).collect();
+    assert_eq!(database.begin_erasure("secret-name"), Ok(true));
+    while database.is_erasing() {
+        drop(database);
+        database = open(&directory, LIMITS).unwrap();
+        assert_eq!((database.session("secret-name"), &scanned(&database, 0, &EveryEvent)), (Ok(None), &kept));
+        append(&mut database, &format!("new-{}", kept.len()), 0, "{}", 0).unwrap();
+        kept.push(Some(database.bounds().last));
+        assert_eq!(database.remove_some(), Ok(true));
+    }
+    database.finish_erasures().unwrap();
+    assert!(kept.len() > 55 && !contains(&directory, "secret"));
+    assert_eq!(listed(&database, &EveryEvent).len(), kept.len());
+}
+
+#[test]
+fn an_erasure_reaches_expired_events_and_names_that_another_erasure_has_copied() {
+    let directory = TemporaryDirectory::new();
+    let mut database = open(&directory, LIMITS).unwrap();
+    append(&mut database, "secret-name", 0, "secret-text", 0).unwrap();
+    (0..60).for_each(|number| _ = append(&mut database, &format!("s{number}"), 0, "{}", 5000).unwrap());
+    database.begin_erasure("s9").unwrap();
+    while database.scrub.is_none() || rows_in(&database, "new_name") == 0 {
+        database.remove_some().unwrap();
+    }
+    database.expire_by_age(7000).unwrap();
+    assert_eq!(database.begin_erasure("secret-name"), Ok(false));
+    while database.is_erasing() {
+        database.remove_some().unwrap();
+    }
+    database.finish_erasures().unwrap();
+    assert!(!contains(&directory, "secret"));
+}
+
+#[test]
+fn no_step_of_a_removal_writes_much() {
+    for cause in [RemovalCause::Age, RemovalCause::Erasure] {
+        let directory = TemporaryDirectory::new();
+        let mut database = open(&directory, LIMITS).unwrap();
+        (0..400).for_each(|seq| _ = append(&mut database, "s", seq, &"x".repeat(3000), 0).unwrap());
+        database.empty_log().unwrap();
+        match cause {
+            RemovalCause::Erasure => _ = database.begin_erasure("s").unwrap(),
+            _ => database.expire_by_age(10_000).unwrap(),
+        }
+        assert_eq!(scanned(&database, 0, &EveryEvent), []);
+        while database.remove_some().unwrap() {
+            assert!(database.directory.file_bytes(LOG_FILE) < 256 << 10, "{cause:?}");
+            database.empty_log().unwrap();
+        }
+        assert_eq!(database.take_removed(cause), RemovedAmount { events: 400, bytes: 1_200_000 });
+    }
+}
+
+#[test]
+fn the_oldest_tombstones_are_forgotten_beyond_their_limit() {
+    let mut database = HistoryDatabase::in_memory(RetentionLimits { bytes: 1 << 20, ..LIMITS });
+    // A tombstone then takes 1 KiB of the 32 that the limit allows.
+    let name = |number: i64| format!("{number:0448}");
+    for (numbers, now_ms) in [(1..=32, 0), (33..=40, 10_000)] {
+        assert_eq!(database.bounds().forgotten, 0);
+        numbers.for_each(|number| _ = append(&mut database, &name(number), 7, "{}", now_ms).unwrap());
+        database.enforce_limits(now_ms + 10_000).unwrap();
+        database.forget_memory();
+    }
+    assert_eq!((database.bounds().forgotten, database.session(&name(8))), (8, Ok(None)));
+    let kept = database.session(&name(9)).unwrap().unwrap();
+    assert_eq!((kept.highest, kept.removed_arrival), ((0, 7), 9));
+}
+
+#[test]
+fn one_start_with_a_wrong_clock_neither_stops_nor_hastens_later_expiry() {
+    const NOW_MS: u64 = 1 << 40;
+    for wrong_ms in [0, 2 * NOW_MS] {
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        for (seq, now_ms) in [(1, NOW_MS), (2, wrong_ms), (3, NOW_MS + 1000)] {
+            database.forget_memory();
+            database.enforce_limits(now_ms).unwrap();
+            append(&mut database, "s", seq, "abc", now_ms).unwrap();
+        }
+        let removed = [6000, 7400, 7500].map(|later_ms| {
+            database.forget_memory();
+            database.enforce_limits(NOW_MS + later_ms).unwrap();
+            database.bounds().removed
+        });
+        assert_eq!(removed, [u64::from(wrong_ms > 0), 2, 3]);
+    }
+}

@@ -1,0 +1,102 @@
+//! Schedules indexing and removal. Each step is one short commit, so that new events are stored between the steps.
+
+use super::HistoryDatabase;
+use super::index::INDEX_LAG;
+use super::rows::{HistoryResult, RemovalCause, RemovedAmount, unsigned};
+use super::schema::PAGE_BYTES;
+
+/// About how many bytes one step rewrites.
+pub(super) const STEP_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
+
+impl HistoryDatabase {
+    /// Returns the size of the database file, and the bytes of it that are in use.
+    pub(crate) fn size(&self) -> HistoryResult<(u64, u64)> {
+        let pages = |pragma| self.connection.pragma_query_value(None, pragma, |row| unsigned(row, 0));
+        let (all, free) = (pages("page_count")?, pages("freelist_count")?);
+        Ok((all * PAGE_BYTES, all.saturating_sub(free) * PAGE_BYTES))
+    }
+
+    /// Does the work that must keep pace with new events, in proportion to them: updates the index, and keeps a database
+    /// that has reached its size limit from growing.
+    pub(crate) fn keep_up(&mut self) -> HistoryResult<()> {
+        self.refresh()?;
+        while self.must_index(INDEX_LAG) {
+            self.write(Self::index_oldest)?;
+        }
+        if self.unchecked_bytes >= self.limits.segment_bytes() / 16 {
+            let allowed = self.limits.used_bytes().max(self.checked_size);
+            while self.size()?.1 > allowed && self.free_some()? {}
+            self.checked_size = allowed.min(self.size()?.1);
+            self.unchecked_bytes = 0;
+        }
+        Ok(())
+    }
+
+    /// Takes one step of deleting expired and erased events. Returns whether there was any work.
+    pub(crate) fn remove_some(&mut self) -> HistoryResult<bool> {
+        self.refresh()?;
+        if self.is_erasing() {
+            // An expired segment may hold events of an erased session, and the labels must be released before the scrub.
+            let is_busy = self.needs_scrub && (self.delete_expired()? || self.overwrite_some()?);
+            return if is_busy { Ok(true) } else { self.remove(Self::scrub_some).map(|()| true) };
+        }
+        Ok(self.free_some()? || (self.size()?.0 > self.limits.file_bytes() && self.vacuum(0)?))
+    }
+
+    /// Takes one step towards the limits. Returns whether there was any work.
+    pub(super) fn free_some(&mut self) -> HistoryResult<bool> {
+        let lag = INDEX_LAG.min((self.bounds.last - self.bounds.removed) / 8);
+        Ok(self.delete_expired()? || self.sweep(lag)? || self.drop_tombstones()? || self.expire_by_size()?)
+    }
+
+    /// Does one step of the work that can wait until no events arrive. Returns whether there was any.
+    pub(crate) fn tidy(&mut self) -> HistoryResult<bool> {
+        Ok(self.index_some()? || self.sweep(0)? || self.vacuum(2 * self.limits.segment_bytes())?)
+    }
+
+    /// Writes some waiting index entries. Returns whether there were any.
+    pub(crate) fn index_some(&mut self) -> HistoryResult<bool> {
+        self.refresh()?;
+        if self.unindexed.is_empty() { Ok(false) } else { self.remove(Self::index_oldest).map(|()| true) }
+    }
+
+    /// Shrinks the file if more than `kept_bytes` are free. Returns whether it did.
+    pub(super) fn vacuum(&mut self, kept_bytes: u64) -> HistoryResult<bool> {
+        let (before, used) = self.size()?;
+        if before - used <= kept_bytes {
+            return Ok(false);
+        }
+        self.write(|database| {
+            let pages = STEP_BYTES / PAGE_BYTES;
+            let mut statement = database.connection.prepare(&format!("PRAGMA incremental_vacuum({pages})"))?;
+            let mut steps = statement.query([])?;
+            while steps.next()?.is_some() {}
+            Ok(())
+        })?;
+        Ok(self.size()?.0 < before)
+    }
+
+    /// Commits a step of a removal, which must also succeed on a nearly full disk.
+    pub(super) fn remove<T>(&mut self, changes: impl FnOnce(&mut Self) -> HistoryResult<T>) -> HistoryResult<T> {
+        self.free_log();
+        self.has_unsaved_bounds = true;
+        self.write(changes)
+    }
+
+    pub(super) fn count_removal(&mut self, cause: RemovalCause, amount: RemovedAmount) {
+        self.removals[cause as usize] = self.removals[cause as usize] + amount;
+    }
+
+    /// Returns what has been deleted or overwritten for a cause since the last call.
+    pub(crate) fn take_removed(&mut self, cause: RemovalCause) -> RemovedAmount {
+        std::mem::take(&mut self.removals[cause as usize])
+    }
+
+    /// Takes all steps of retention.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn enforce_limits(&mut self, now_ms: u64) -> HistoryResult<()> {
+        self.expire_by_age(now_ms)?;
+        while self.remove_some()? {}
+        Ok(())
+    }
+}
