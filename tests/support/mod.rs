@@ -4,9 +4,12 @@
 //! decoders cannot err together. Every read has a deadline; a missing answer fails its test instead of hanging it.
 
 mod certificate;
+#[allow(dead_code, reason = "only some suites set the clock")]
+pub mod clock;
 mod event;
 mod flock;
 pub mod http;
+pub mod old_sessions;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
 pub mod postgres;
