@@ -27,7 +27,7 @@ fn the_history_of_schema_2_opens_with_its_events_cursors_and_losses() {
     for (name, packed) in [("history.db", database), ("history.db-wal", include_bytes!("5752bb7/history.db-wal.gz"))] {
         std::io::copy(&mut GzDecoder::new(packed), &mut fs::File::create(directory.join(name)).unwrap()).unwrap();
     }
-    let start = || start(&directory, 3, &[("AEP_HISTORY_AGE", "3650d")]);
+    let start = || start(&directory, 3, &[("AEP_HISTORY_AGE", "36500d")]);
     for _restart in 0..2 {
         let mut relay = start();
         let events = replay(&relay, &[]);
