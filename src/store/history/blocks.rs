@@ -8,13 +8,14 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use rusqlite::{OptionalExtension, Params, params};
 
 use super::HistoryDatabase;
-use super::digest::EventDigest;
+use super::digest::{EventDigest, UNKNOWN_TIME};
 use super::packing::{BlobReader, BlobWriter, blob};
-use super::rows::{EventPlace, PlaceKey, PlaceOrder, clamped, unsigned};
+use super::rows::{EventPlace, PlaceKey, PlaceOrder, StoredSession, clamped, unsigned};
 
 const BLOCK_EVENTS: usize = if cfg!(test) { 4 } else { 480 };
 /// New events join a session's last block while it has fewer than this.
 const SMALL_BLOCK_EVENTS: u64 = if cfg!(test) { 3 } else { 96 };
+const ENTRY_BYTES_MIN: usize = 13;
 
 const ASCENDING: &str = "SELECT epoch, seq, arrival, content, digest FROM block \
     WHERE session = ?1 AND (epoch, seq, arrival) >= (?2, ?3, ?4) ORDER BY epoch, seq, arrival";
@@ -111,7 +112,7 @@ impl HistoryDatabase {
         Ok(places.flatten().unwrap_or_else(|| {
             self.has_met_damage.set(true);
             let (placement, arrival) = block.last;
-            vec![EventPlace { placement, arrival, is_sequenced: true, identity: -1, ..EventPlace::default() }]
+            vec![EventPlace { placement, arrival, is_sequenced: true, time_ms: UNKNOWN_TIME, ..EventPlace::default() }]
         }))
     }
 
@@ -142,11 +143,12 @@ impl HistoryDatabase {
     }
 
     /// Adds entries to a session's blocks. Returns how many entries it wrote, including those that it rewrote.
-    pub(super) fn merge_places(&self, session: u64, mut places: Vec<EventPlace>) -> rusqlite::Result<usize> {
+    pub(super) fn merge_places(&self, session: &StoredSession, mut places: Vec<EventPlace>) -> rusqlite::Result<usize> {
+        let (session, is_disordered) = (session.id, session.is_disordered);
         places.sort_by_key(EventPlace::key);
         let (mut rest, mut written) = (&places[..], 0);
         while let Some(first) = rest.first() {
-            let mut block = self.first_block(session, PlaceOrder::Before(Some(first.key())))?;
+            let mut block = self.first_block(session, PlaceOrder::Before(is_disordered.then(|| first.key())))?;
             let end = block.as_ref().map(|block| block.last).filter(|last| *last >= first.key());
             block.take_if(|block| end.is_none() && block.digest.events() >= SMALL_BLOCK_EVENTS);
             let mut merged = block.map(|block| self.take_block(session, &block)).transpose()?.unwrap_or_default();
@@ -168,7 +170,8 @@ fn digest_of(places: &[EventPlace]) -> EventDigest {
 }
 
 fn pack(places: &[EventPlace], key: u64) -> Vec<u8> {
-    let (mut writer, mut previous) = (BlobWriter::default(), EventPlace::default());
+    let (mut writer, mut previous) =
+        (BlobWriter::with_capacity(2 * ENTRY_BYTES_MIN * places.len()), EventPlace::default());
     for place in places {
         writer.number(u64::from(place.label) << 1 | u64::from(place.is_sequenced));
         writer.near(place.placement.0, previous.placement.0);
@@ -182,7 +185,6 @@ fn pack(places: &[EventPlace], key: u64) -> Vec<u8> {
 }
 
 fn unpack(blob: &[u8], key: u64) -> Option<Vec<EventPlace>> {
-    const ENTRY_BYTES_MIN: usize = 13;
     let (mut reader, mut place) = (BlobReader::new(blob, key)?, EventPlace::default());
     let mut places = Vec::with_capacity(blob.len() / ENTRY_BYTES_MIN);
     while !reader.rest().is_empty() {

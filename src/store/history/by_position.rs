@@ -114,7 +114,7 @@ impl HistoryDatabase {
             let known = matcher.count(&block.digest);
             cost += if known.is_some() { 1 } else { DECODING_COST };
             count += known.map_or_else(|| self.places_in(&block).map(|places| count_in(&places)), Ok)?;
-            Ok(cost < COUNTING_COST_MAX)
+            Ok(cost < COUNTING_COST_MAX && !self.has_met_damage.get())
         })?;
         Ok(is_finished.then_some(count))
     }

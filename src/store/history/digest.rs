@@ -3,6 +3,9 @@
 use super::labels::{LabelId, UNLABELLED};
 use super::packing::{BlobReader, BlobWriter};
 
+/// The time of the entry that stands for a damaged block. Every range of times admits it.
+pub(super) const UNKNOWN_TIME: i64 = i64::MIN;
+
 /// The bounds of a group's arrival numbers and times, and its number of events with each label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct EventDigest {
@@ -48,7 +51,8 @@ impl EventDigest {
     }
 
     pub(super) fn add(&mut self, arrival: u64, time_ms: i64, label: LabelId) {
-        self.widen((arrival, arrival), (time_ms, time_ms));
+        let latest_ms = if time_ms == UNKNOWN_TIME { i64::MAX } else { time_ms };
+        self.widen((arrival, arrival), (time_ms, latest_ms));
         *self.count_of(label) += 1;
     }
 
@@ -90,7 +94,7 @@ impl EventDigest {
     }
 
     pub(super) fn pack(&self, key: u64) -> Vec<u8> {
-        let mut writer = BlobWriter::default();
+        let mut writer = BlobWriter::with_capacity(64);
         writer.number(self.arrivals.0);
         writer.number(self.arrivals.1);
         writer.near(self.times.0, 0);

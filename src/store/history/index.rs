@@ -5,15 +5,12 @@
 //!
 //! Invariant: a session's row counts exactly the entries in its blocks, which are its events up to `last_arrival`.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::HistoryDatabase;
-use super::by_position::ScannedPlace;
 use super::by_recency::ZONE_ARRIVALS;
 use super::chunks::ChunkEntry;
 use super::digest::EventDigest;
-use super::query::EveryEvent;
 use super::rows::{EventPlace, HistoryResult, IncomingEvent, NO_PLACEMENT, PlaceOrder, StoredSession};
 use super::schema::corruption;
 
@@ -24,9 +21,9 @@ const SEGMENT_LAG: usize = 4;
 /// A session is indexed at once when it has this many waiting entries, because reads search them one by one.
 const WAITING_MAX: usize = if cfg!(test) { 6 } else { 960 };
 /// Sessions are indexed early while they take more bytes than this without their waiting entries.
-const OPEN_BYTES_MAX: usize = 20 << 20;
-/// The bytes of an [`UnindexedSession`] in addition to its name and its counts.
-const OPEN_SESSION_BYTES: usize = 1 << 10;
+const OPEN_BYTES_MAX: usize = 32 << 20;
+/// The bytes of an [`UnindexedSession`] in addition to its name and its lists.
+const OPEN_SESSION_BYTES: usize = 400;
 /// The entries that one commit writes, so that it delays publishers by only a few milliseconds.
 const STEP_ENTRIES: usize = if cfg!(test) { 4 } else { 16 << 10 };
 /// Writing a session's row costs about as much as this many entries.
@@ -43,8 +40,8 @@ pub(super) struct UnindexedSession {
     /// The summary, including `waiting`.
     session: StoredSession,
     waiting: Vec<EventPlace>,
-    /// The identities and arrival numbers of the session's latest events, oldest first.
-    recent: VecDeque<(i64, u64)>,
+    /// The identities of the latest events in the session's blocks.
+    recent: Box<[i64]>,
     /// The session's key in the queue.
     queued_at: u64,
     /// What the session counts towards [`OPEN_BYTES_MAX`].
@@ -70,10 +67,6 @@ impl UnindexedSession {
         session.highest = session.highest.max(place.placement);
         session.is_disordered |= !is_in_order;
         session.digest.add(place.arrival, place.time_ms, place.label);
-        if self.recent.len() >= RECENT_MAX {
-            self.recent.pop_front();
-        }
-        self.recent.push_back((place.identity, place.arrival));
         self.waiting.push(place);
         is_in_order
     }
@@ -88,8 +81,14 @@ impl HistoryDatabase {
     pub(super) fn is_duplicate(&self, event: &IncomingEvent<'_>) -> rusqlite::Result<bool> {
         let Some(open) = self.unindexed.get(event.session) else { return Ok(false) };
         let is_same = |identity: i64, arrival: u64| identity == event.identity && arrival > self.bounds.removed;
-        if open.recent.iter().any(|(identity, arrival)| is_same(*identity, *arrival)) {
+        if open.waiting.iter().rev().take(RECENT_MAX).any(|own| is_same(own.identity, own.arrival)) {
             return Ok(true);
+        }
+        if open.recent.contains(&event.identity) {
+            let may_have_expired = open.session.digest.first_arrival() <= self.bounds.removed;
+            if !may_have_expired || self.recent_identities(&open.session)?.contains(&event.identity) {
+                return Ok(true);
+            }
         }
         let Some(position) = event.position.filter(|position| *position <= open.session.highest) else {
             return Ok(false);
@@ -111,7 +110,7 @@ impl HistoryDatabase {
     /// Makes an event's session ready for new entries, and creates it if it is new.
     pub(super) fn open_session(&mut self, event: &IncomingEvent<'_>, arrival: u64) -> rusqlite::Result<()> {
         // One commit can open many sessions, each with the counts of many labels.
-        while self.open_bytes > OPEN_BYTES_MAX + OPEN_BYTES_MAX / 4
+        while self.open_bytes > OPEN_BYTES_MAX + OPEN_BYTES_MAX / 16
             && let Some(oldest) = self.index_queue.values().next().cloned()
         {
             self.index_session(&oldest)?;
@@ -125,16 +124,26 @@ impl HistoryDatabase {
         self.enqueue(session, arrival)
     }
 
+    /// Returns the identities of the latest retained events in a session's blocks.
+    fn recent_identities(&self, session: &StoredSession) -> rusqlite::Result<Box<[i64]>> {
+        let (mut recent, removed) = (Vec::with_capacity(RECENT_MIN), self.bounds.removed);
+        if session.last_arrival() > removed {
+            self.blocks(session.id, PlaceOrder::Before(None), &mut |block| {
+                if block.digest.last_arrival() <= removed {
+                    return Ok(session.is_disordered);
+                }
+                let retained = self.places_in(&block)?.into_iter().rev().filter(|place| place.arrival > removed);
+                recent.extend(retained.take(RECENT_MIN - recent.len()).map(|place| place.identity));
+                Ok(recent.len() < RECENT_MIN)
+            })?;
+        }
+        Ok(recent[..].into())
+    }
+
     fn enqueue(&mut self, session: StoredSession, queued_at: u64) -> rusqlite::Result<()> {
-        let mut recent = VecDeque::new();
-        self.places(&session, PlaceOrder::Before(None), &EveryEvent, &mut |found| {
-            if let ScannedPlace::Wanted(place) = found {
-                recent.push_front((place.identity, place.arrival));
-            }
-            Ok(recent.len() < RECENT_MIN)
-        })?;
+        let recent = self.recent_identities(&session)?;
         let name = Arc::clone(&session.name);
-        let bytes = OPEN_SESSION_BYTES + name.len() + size_of_val(session.digest.counts());
+        let bytes = OPEN_SESSION_BYTES + name.len() + size_of_val(session.digest.counts()) + size_of_val(&*recent);
         self.open_bytes += bytes;
         self.index_queue.insert(queued_at, Arc::clone(&name));
         self.unindexed.insert(name, UnindexedSession { session, waiting: Vec::new(), recent, queued_at, bytes });
@@ -183,8 +192,12 @@ impl HistoryDatabase {
         waiting.iter().for_each(|place| self.labels.on_indexed(place.label));
         let zone = self.unsaved_zones.entry(session.last_arrival() / ZONE_ARRIVALS);
         zone.or_insert(EventDigest::EMPTY).cover(&session.digest);
-        self.save_session(&mut session)?;
-        self.merge_places(session.id, waiting)
+        if waiting.len() as u64 == session.digest.events() {
+            self.save_session(&mut session)?;
+        } else {
+            self.extend_session(&session)?;
+        }
+        self.merge_places(&session, waiting)
     }
 
     /// Rebuilds the waiting entries from the events after `indexed_until`.

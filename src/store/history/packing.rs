@@ -20,6 +20,10 @@ pub(super) fn blob<'a>(row: &'a Row<'_>, column: usize) -> &'a [u8] {
 pub(super) struct BlobWriter(Vec<u8>);
 
 impl BlobWriter {
+    pub(super) fn with_capacity(bytes: usize) -> Self {
+        Self(Vec::with_capacity(bytes))
+    }
+
     pub(super) fn number(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.0.push(number as u8 | 0x80);

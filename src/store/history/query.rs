@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
 use super::HistoryDatabase;
-use super::digest::EventDigest;
+use super::digest::{EventDigest, UNKNOWN_TIME};
 use super::labels::{LabelId, LabelTable};
 use super::rows::EventPlace;
 
@@ -80,7 +80,8 @@ impl IndexMatcher<'_> {
     }
 
     pub(super) fn admits(&self, place: &EventPlace) -> bool {
-        self.arrivals.contains(&place.arrival) && self.times.contains(&place.time_ms) && self.admits_label(place.label)
+        let is_in_time = self.times.contains(&place.time_ms) || place.time_ms == UNKNOWN_TIME;
+        self.arrivals.contains(&place.arrival) && is_in_time && self.admits_label(place.label)
     }
 
     /// Returns whether a group may have a wanted event.

@@ -121,6 +121,16 @@ impl HistoryDatabase {
         Ok(())
     }
 
+    /// Saves what new events change in the row of a session that already had events. This leaves two indexes alone.
+    pub(super) fn extend_session(&self, session: &StoredSession) -> rusqlite::Result<()> {
+        let update = "UPDATE session SET last_arrival = ?2, lowest_epoch = ?3, lowest_seq = ?4, highest_epoch = ?5, \
+                      highest_seq = ?6, is_disordered = ?7, digest = ?8 WHERE id = ?1";
+        let StoredSession { id, lowest, highest, is_disordered, .. } = *session;
+        let (last, digest) = (session.digest.last_arrival().cast_signed(), session.digest.pack(id));
+        let values = params![id.cast_signed(), last, lowest.0, lowest.1, highest.0, highest.1, is_disordered, digest];
+        self.connection.prepare_cached(update)?.execute(values).map(drop)
+    }
+
     /// Deletes the row and the name of a session that has no waiting entries.
     pub(super) fn forget_session(&mut self, session: &StoredSession) -> rusqlite::Result<()> {
         self.connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;

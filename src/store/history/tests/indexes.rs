@@ -62,7 +62,7 @@ fn events_are_found_although_their_labels_exceed_the_limit() {
 
 #[test]
 fn damage_to_an_index_is_bypassed_or_reported() {
-    let query = TestQuery { label: "failed", ..ANY };
+    let query = TestQuery { label: "failed", times: 100..=200, ..ANY };
     let columns = [
         "chunk SET digest",
         "chunk_content SET entries",

@@ -103,3 +103,15 @@ fn one_start_with_a_wrong_clock_neither_stops_nor_hastens_later_expiry() {
         assert_eq!(removed, [u64::from(wrong_ms > 0), 2, 3]);
     }
 }
+
+#[test]
+fn an_expired_event_is_stored_again_whether_or_not_it_was_indexed() {
+    for is_indexed in [false, true] {
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        append(&mut database, "s", 1, "abc", 0).unwrap();
+        while is_indexed && database.tidy().unwrap() {}
+        append(&mut database, "s", 2, "abc", 5000).unwrap();
+        database.expire_by_age(7000).unwrap();
+        assert_eq!([1, 2].map(|seq| append(&mut database, "s", seq, "abc", 7000)), [Ok(true), Ok(false)]);
+    }
+}
