@@ -85,6 +85,10 @@ impl LabelTable {
     pub(super) fn on_waiting(&mut self, id: LabelId) {
         if let Some(used) = self.uses.get_mut(usize::from(id)) {
             used.waiting += 1;
+            // If damage has removed the label's row, its number must not go to another label.
+            if used.text.is_none() {
+                self.free.remove(&id);
+            }
         }
     }
 

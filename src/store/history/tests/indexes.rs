@@ -85,3 +85,16 @@ fn damage_to_an_index_is_bypassed_or_reported() {
         assert_eq!(database.take_removed(RemovalCause::Erasure).events, 101, "{column}");
     }
 }
+
+#[test]
+fn a_waiting_event_whose_label_is_missing_does_not_get_another() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    for (seq, label) in [(1, "lost"), (2, "new")] {
+        database.connection.execute("DELETE FROM label", []).unwrap();
+        database.forget_memory();
+        let event = IncomingEvent { label, ..incoming("s", seq, "{}") };
+        database.write(|database| database.append(&event, 0)).unwrap();
+    }
+    while database.tidy().unwrap() {}
+    assert_eq!(scanned(&database, 0, &TestQuery { label: "lost", ..ANY }), [Some(1)]);
+}
