@@ -36,7 +36,8 @@ const STEPS: usize = 400;
 
 /// Creates relays whose keys and instance id come from `random`.
 fn relays(cores: usize, limits: &Limits, random: &mut Random) -> Machine<Relay> {
-    let mut shared = Shared::new(limits.clone(), cores, true);
+    // Reconnect delays do not come from the seed.
+    let mut shared = Shared::new(Limits { retry_spread: std::time::Duration::ZERO, ..limits.clone() }, cores, true);
     shared.budgets = Budgets::tiny();
     shared.owners = Owners::with_keys(cores, (random.next(), random.next()));
     shared.instance = format!("{:x}", shared.owners.keys().0);
