@@ -105,7 +105,7 @@ fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
 
 #[test]
 fn a_read_stops_when_its_client_leaves() {
-    for deployment in durable(&[("AEP_BUFFER", 1), ("AEP_CORES", 1)]) {
+    for deployment in durable(&[("AEP_BUFFER", 1), ("AEP_CORES", 1), ("AEP_CLUSTER_COLD_BYTES", 3 << 20)]) {
         let relay = &deployment.relay;
         (0..200).for_each(|number| relay.publish(&large_events(&number.to_string(), 0..50, 1000)));
         let metric = if deployment.store == Store::Disk { "history_pages" } else { "cluster_cold_reads" };

@@ -111,10 +111,6 @@ impl View {
         self.filter.matches(event) && self.token.grant().matches(event)
     }
 
-    pub fn names_sessions(&self) -> bool {
-        self.filter.values("session").is_some() || self.token == Token::Named
-    }
-
     pub fn admits(&self, session: &str) -> bool {
         self.filter.allows("session", session) && self.token.grant().allows("session", session)
     }

@@ -172,7 +172,7 @@ impl Run {
         let mut feed = Feed::open(&self.deployment.relay, subscription, &cursor.text, true);
         let reads_only_memory = self.deployment.store == Store::Nats
             && matches!(subscription.start, Start::FromAll)
-            && !subscription.view.names_sessions();
+            && subscription.view.filter.values("session").is_none();
         let mut replayed = Ok(());
         if !reads_only_memory {
             let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
