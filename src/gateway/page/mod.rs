@@ -40,6 +40,7 @@ const SCRIPT: &str = concat!(
     include_str!("script/commands.js"),
     include_str!("script/view.js"),
     include_str!("script/loader.js"),
+    include_str!("script/older.js"),
     include_str!("script/follow.js"),
     include_str!("script/controls.js"),
 );

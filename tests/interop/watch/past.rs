@@ -71,6 +71,9 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     // These four precede the recent events.
     relay.publish(&[session("unlisted", true, "tool.completed"), session("dormant", false, "tool.completed")].concat());
     relay.publish(&[session("ancient", false, "session.ended"), session("early", true, "tool.completed")].concat());
+    // The answer to a later question leaves the first one open.
+    let later = event("unlisted", 4).kind("attention.requested").id("later").build();
+    relay.publish(&[later, event("unlisted", 5).kind("attention.resolved").text("subject", "later").build()]);
     for first in (0..100_000).step_by(1000) {
         relay.publish(&Vec::from_iter(
             (first..first + 1000).map(|seq| event("busy", seq).kind("tool.completed").build()),
@@ -138,7 +141,7 @@ fn the_page_lists_older_sessions_on_demand() {
         (0..1200).map(|number| event(&format!("s{number}"), 0).kind("tool.completed").build()),
     ));
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    page.wait_for("#total", "500+");
+    page.wait_for("#total", "200+");
     page.press("#more", "Show more");
     wait_for_count(&mut page, "#sessions li", 1000);
     page.press("#more", "Show more");

@@ -6,18 +6,17 @@
 // events from the cursor of the list. If the relay keeps its history on disk or in a cluster, the replay covers only
 // recent events, and `SessionLoader` reads the same types for each older session that the page needs. The list then
 // begins with one page, and grows on demand.
-/* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SESSIONS, SESSION_ROWS, SessionList, SessionLoader,
-   base, count, enter, eventsOf, isNarrowed, messageOf, newClient, parseEvent, redraw, relayNow, setText, signIn, span,
-   state */
+/* global $, CLOSED_BY, EventStore, Notifier, OlderQuestions, QUESTION_EVENTS, RESPOND, RelayError, SESSIONS,
+   SESSION_ROWS, SessionList, SessionLoader, count, enter, eventsOf, hasIndex, isNarrowed, messageOf, newClient,
+   parseEvent, redraw, relayNow, setText, signIn, span, state */
 /* exported Follower */
 
 const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
 const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
 /** Milliseconds between two searches for the end of a wait in the terminal, while the page receives no tool events. */
 const RECHECK_MS = 3000;
-const QUESTION_EVENTS = { type: ["attention.requested", "attention.answered", "attention.resolved", "attention.timeout"] };
-/** The number of sessions that are searched although their last question seems to be over. */
-const SEARCHED_SESSIONS = 500;
+/** The sessions that are listed at first. Without an index, the list is also the only way to find older questions. */
+const FIRST_SESSIONS = { indexed: 200, unindexed: SESSION_ROWS };
 /** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
 const BACKLOG = { age: 5000, wait: 1000 };
 /** Maximum events in the list of all sessions. */
@@ -40,14 +39,6 @@ const DISCONNECTS = new Map([
 function showLink(kind, text) {
   $("link").dataset.state = kind;
   setText($("link"), text);
-}
-
-/** Returns whether the relay can find events by type without reading all others. @param {AbortSignal} signal */
-async function hasIndex(signal) {
-  const headers = new Headers(state.token ? { authorization: `Bearer ${state.token}` } : {});
-  const response = await fetch(new URL("events", base), { headers, signal });
-  // If a proxy hides the discovery document, a slow search is better than a missed question.
-  return !response.ok || !!(await response.json()).capabilities.experimental.history.indexed;
 }
 
 class Follower {
@@ -109,17 +100,20 @@ class Follower {
     if (!this.awaySince) showLink("connecting", "connecting");
     for (const session of this.sessions.byName.values()) session.matchMs = undefined;
     try {
-      const all = await this.listSessions({ signal });
-      const shown = isNarrowed() ? await this.listSessions({ filter, until, signal }) : all;
+      const isIndexed = await hasIndex(signal);
+      const limit = FIRST_SESSIONS[isIndexed ? "indexed" : "unindexed"];
+      const all = await this.listSessions({ signal }, limit);
+      const shown = isNarrowed() ? await this.listSessions({ filter, until, signal }, limit) : all;
       const { cursor, entries } = shown;
-      const searched = all.recent ? await this.findQuestions(all.entries, signal) : [];
       if (signal.aborted) return;
       if (all.recent) this.loadSeparately(!!all.next, signal);
       this.addSessions(all.entries);
       this.addMatches(shown);
       this.isListed = true;
       if (state.view) this.loader?.want(state.view.name);
-      this.followQuestions(all.recent ?? "start", cursor, searched);
+      const follow = (/** @type {string[]} */ searched) => this.followQuestions(all.recent ?? "start", cursor, searched);
+      if (all.recent && isIndexed) this.findQuestions(follow);
+      else follow(all.entries.map(({ session }) => session));
       if (this.isSplit && !until) this.followEvents(this.listClient, cursor, filter);
       state.view?.reload(this.isSplit);
       const newest = until ? entries.toSorted((a, b) => b.latest.ms - a.latest.ms) : entries;
@@ -152,7 +146,7 @@ class Follower {
     let { before } = query;
     while (before !== null && entries.length < (recent ? wanted : SESSIONS)) {
       // Payloads are left out, since a session's latest event can be megabytes long.
-      const page = await this.client.sessions({ ...query, capture: "none", limit: SESSION_ROWS, before });
+      const page = await this.client.sessions({ ...query, capture: "none", limit: wanted, before });
       for (const { session, first, latest } of page.sessions)
         entries.push({ session, first: parseEvent("", first), latest: parseEvent("", latest) });
       cursor ||= page.cursor;
@@ -180,7 +174,8 @@ class Follower {
   /** Lists older sessions if "Show more" or a search needs them. */
   async listOlder() {
     const { older: before, sessions, watching: { signal } } = this;
-    if (!before || this.isListing || (sessions.rows <= this.listedCount && !sessions.search.words.length)) return;
+    const isNeeded = sessions.rows > Math.max(this.listedCount, SESSION_ROWS) || sessions.search.words.length;
+    if (!before || this.isListing || !isNeeded) return;
     this.isListing = true;
     const list = await this.listSessions({ filter: state.filter, until: state.until, before, signal }).catch(() => undefined);
     if (!list) await new Promise((resolve) => setTimeout(resolve, LIST_RETRY));
@@ -192,20 +187,16 @@ class Follower {
     redraw();
   }
 
-  /**
-   * Returns the names of the sessions that may have an open question.
-   * @param {ListedSession[]} entries The most recently active sessions.
-   * @param {AbortSignal} signal
-   */
-  async findQuestions(entries, signal) {
-    const lastTypes = new Map(entries.map(({ session, latest }) => [session, latest.type]));
-    const isIndexed = await hasIndex(signal);
-    const asked = isIndexed ? (await this.listSessions({ filter: QUESTION_EVENTS, signal }, SESSIONS)).entries : entries;
-    const unended = asked.filter(({ session }) => lastTypes.get(session) !== "session.ended");
-    const waiting = unended.filter(({ latest }) => latest.type === "attention.requested");
-    // An earlier question can outlast a later one, and a question that timed out can continue in the terminal.
-    const doubtful = unended.filter(({ session, latest }) => lastTypes.has(session) || latest.type === "attention.timeout");
-    return [...waiting, ...doubtful.slice(0, SEARCHED_SESSIONS)].map(({ session }) => session);
+  /** Replays all questions. @param {(sessions: string[]) => void} onFound Receives the sessions that may still wait. */
+  findQuestions(onFound) {
+    const questions = new OlderQuestions();
+    this.client.connect({
+      cursor: "start",
+      filter: QUESTION_EVENTS,
+      capture: "metadata",
+      onEvent: (event) => questions.apply(parseEvent("", event)),
+      onStatus: (status) => (status.state === "live" ? onFound(questions.sessions) : this.onStatus(status)),
+    });
   }
 
   /** Prepares to read sessions one by one. @param {boolean} isPartial @param {AbortSignal} signal */
@@ -225,7 +216,8 @@ class Follower {
     const { loader } = this;
     if (!loader?.isReplaying) return;
     loader.isReplaying = false;
-    for (const name of [...this.sessions.waiting().map((session) => session.name), ...names]) loader.want(name);
+    for (const { name } of this.sessions.waiting()) loader.want(name);
+    for (const name of names) if (this.sessions.byName.get(name)?.activity !== "ended") loader.want(name);
   }
 
   /** @param {string[]} names @param {AbortSignal} signal */
