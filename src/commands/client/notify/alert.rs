@@ -119,17 +119,8 @@ impl Alert {
         }
     }
 
-    pub(super) fn shows_session_id(&self) -> bool {
-        self.agent_before_session_id().is_some()
-    }
-
-    pub(super) fn replace_session_id(&mut self, name: &str) {
-        if let Some(agent) = self.agent_before_session_id() {
-            self.who = format!("{agent} in {name}");
-        }
-    }
-
-    fn agent_before_session_id(&self) -> Option<&str> {
+    /// Returns the agent's name if `who` shows the session's id instead of a name.
+    pub(super) fn agent_before_session_id(&self) -> Option<&str> {
         self.who.strip_suffix(&shown_name(&self.session))?.strip_suffix(" in ")
     }
 

@@ -38,9 +38,10 @@ pub(super) fn replay_starts(link: &RelayLink) -> Result<Option<Feed>, LinkError>
 
 /// Names the alerts that show a session's id. If the relay does not answer, they keep the id.
 pub(super) fn add_names(link: &RelayLink, alerts: &mut [Alert]) {
-    for alert in alerts.iter_mut().filter(|alert| alert.shows_session_id()) {
+    for alert in alerts {
+        let Some(agent) = alert.agent_before_session_id() else { continue };
         match read_name(link, &alert.session) {
-            Ok(Some(name)) => alert.replace_session_id(&name),
+            Ok(Some(name)) => alert.who = format!("{agent} in {name}"),
             Ok(None) => {}
             Err(error) => return notice(&format!("cannot read the name of a session: {error}")),
         }

@@ -20,7 +20,7 @@ pub(super) struct HistoryNotes {
 }
 
 /// A session, with the time and the position of its last matching event.
-pub(super) struct SessionEnd {
+pub(super) struct LastMatch {
     pub(super) session: String,
     pub(super) time: String,
     position: Option<EventPosition>,
@@ -42,14 +42,14 @@ impl<'a> HistoryClient<'a> {
 
     /// Lists at least `count` sessions if there are that many, the most recently active first. Older relays ignore
     /// `since`.
-    pub(super) fn sessions(&mut self, count: usize, since: Option<&str>) -> Result<Vec<SessionEnd>, LinkError> {
+    pub(super) fn sessions(&mut self, count: usize, since: Option<&str>) -> Result<Vec<LastMatch>, LinkError> {
         let since = since.map(|time| format!("&since={}", percent_encode(time))).unwrap_or_default();
         self.read_pages(&since, count, |page| {
             let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
             let ends = entries.filter_map(|entry| {
                 let latest = EventAttributes::read(entry.member("latest")?.text);
                 let session = entry.member("session")?.string()?.into_owned();
-                Some(SessionEnd { session, time: latest.time.into_owned(), position: latest.position })
+                Some(LastMatch { session, time: latest.time.into_owned(), position: latest.position })
             });
             ends.collect()
         })
@@ -66,7 +66,7 @@ impl<'a> HistoryClient<'a> {
     /// Returns the last position of each session, the most recently active last.
     pub(super) fn positions(&mut self) -> Result<Vec<(String, EventPosition)>, LinkError> {
         let mut positions = Vec::new();
-        for SessionEnd { session, mut position, .. } in self.sessions(usize::MAX, None)?.into_iter().rev() {
+        for LastMatch { session, mut position, .. } in self.sessions(usize::MAX, None)?.into_iter().rev() {
             if position.is_none() {
                 position =
                     self.events(&session, usize::MAX)?.iter().find_map(|text| EventAttributes::read(text).position);

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::history::{HistoryClient, HistoryNotes, SessionEnd};
+use super::history::{HistoryClient, HistoryNotes, LastMatch};
 use super::subscription::TailSubscription;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
@@ -64,12 +64,12 @@ impl LatestEvents {
         if sample.len() < sample_size || self.count == 0 {
             return Ok(sample.into_iter().take(self.count).rev().map(|end| end.session).collect());
         }
-        // The list is ordered by activity and not by `time`, so the sample only shows how far back the result can reach.
+        // The list is ordered by activity, not by `time`, so the sample only shows how far back to search.
         let since = &sample[self.count - 1].time;
         let candidates = history.sessions(usize::MAX, unix_ms(since).map(|_| since.as_str()))?;
         let sampled: HashMap<_, _> = sample.iter().map(|end| (&end.session, unix_ms(&end.time))).collect();
         let mut sessions = Vec::new();
-        for SessionEnd { session, .. } in latest_first(candidates) {
+        for LastMatch { session, .. } in latest_first(candidates) {
             // If a session's clock was set back, `since` has hidden its last event.
             let last_time = match sampled.get(&session) {
                 Some(time) => *time,
@@ -87,7 +87,7 @@ impl LatestEvents {
     }
 }
 
-fn latest_first(mut ends: Vec<SessionEnd>) -> Vec<SessionEnd> {
+fn latest_first(mut ends: Vec<LastMatch>) -> Vec<LastMatch> {
     ends.sort_by_cached_key(|end| Reverse(unix_ms(&end.time)));
     ends
 }
