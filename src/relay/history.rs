@@ -36,7 +36,8 @@ const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1000;
 /// A page ends before the item that would take it above this size, but has at least one item.
 const PAGE_BYTES: usize = 1 << 20;
-/// Queries that one core runs at a time, which limits their memory. Further requests wait.
+/// The lists of sessions that one core runs at a time, and likewise the other requests. This limits their memory.
+/// Further requests wait.
 const RUNNING_MAX: usize = 8;
 /// After this many steps, a request checks at each further one whether its client has left.
 const UNCHECKED_STEPS: usize = 16;
@@ -107,6 +108,11 @@ impl HistoryRequest {
         }
         let publish = grants.map(|grants| grants.publish.clone());
         Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject, times })
+    }
+
+    /// Returns the number of the request's queue. Lists can take long, so publishers do not wait behind them.
+    fn queue(&self) -> usize {
+        usize::from(self.limit > 0 && matches!(self.subject, HistorySubject::Sessions(_)))
     }
 
     /// Returns the list to read, unless the request is for none.
@@ -203,7 +209,8 @@ impl RunningRequest {
 
 #[derive(Debug, Default)]
 pub(super) struct HistoryRequests {
-    waiting: VecDeque<(ConnId, HistoryRequest)>,
+    /// By [`HistoryRequest::queue`].
+    waiting: [VecDeque<(ConnId, HistoryRequest)>; 2],
     /// The running requests, by the number in their [`PageRequester`].
     running: BTreeMap<u32, RunningRequest>,
     next_number: u32,
@@ -212,20 +219,29 @@ pub(super) struct HistoryRequests {
 impl HistoryRequests {
     /// Queues a request. [`HistoryRequests::start`] must follow.
     pub(super) fn push(&mut self, conn: ConnId, request: HistoryRequest) {
-        self.waiting.push_back((conn, request));
+        self.waiting[request.queue()].push_back((conn, request));
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.running.is_empty()
+        !self.has_waiting() && self.running.is_empty()
     }
 
     pub(super) fn can_start(&self) -> bool {
-        !self.waiting.is_empty() && self.running.len() < RUNNING_MAX
+        self.has_waiting() && self.ready_queue().is_some()
+    }
+
+    fn has_waiting(&self) -> bool {
+        self.waiting.iter().any(|queue| !queue.is_empty())
+    }
+
+    fn ready_queue(&self) -> Option<usize> {
+        let running = |queue| self.running.values().filter(|running| running.request.queue() == queue).count();
+        (0..self.waiting.len()).find(|queue| !self.waiting[*queue].is_empty() && running(*queue) < RUNNING_MAX)
     }
 
     pub(super) fn forget(&mut self, conn: ConnId) {
         if !self.is_idle() {
-            self.waiting.retain(|(other, _)| *other != conn);
+            self.waiting.iter_mut().for_each(|queue| queue.retain(|(other, _)| *other != conn));
             // Queries keep their place until they are back, or clients that hang up could queue any number of them.
             self.running.retain(|_, running| {
                 running.conn.take_if(|other| *other == conn).is_none() || running.timeline.has_archive()
@@ -246,8 +262,8 @@ impl HistoryRequests {
         owners: &Owners,
         timeline: &Arc<CursorTimeline>,
     ) {
-        while self.can_start()
-            && let Some((conn, request)) = self.waiting.pop_front()
+        while let Some(queue) = self.ready_queue()
+            && let Some((conn, request)) = self.waiting[queue].pop_front()
         {
             if matches!(request.subject, HistorySubject::Sessions(Some((id, _))) if id != timeline.id()) {
                 out.respond(conn, bad_request(BEFORE_EXPIRED));

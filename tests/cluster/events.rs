@@ -251,3 +251,46 @@ fn compressed_consumers_receive_the_events_of_another_relay() {
     }
     assert!(consumers.iter().all(|consumer| consumer.wire_bytes < consumer.plain_bytes / 2));
 }
+
+#[test]
+fn many_short_sessions_are_loaded_together_and_only_if_they_can_match() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = nats.relay();
+    let sessions: Vec<_> = (0..300).map(|number| events(&number.to_string(), 0..2)).collect();
+    for seq in 0..2 {
+        relay.publish(&sessions.iter().map(|events| &events[seq]).collect::<Vec<_>>());
+    }
+    assert_eq!(
+        relay.get("/history?filter=%7B%22type%22:%22run.failed%22%7D").json()["sessions"],
+        serde_json::json!([])
+    );
+    assert_eq!(relay.metric("cluster_cold_reads", ""), 0);
+    let seen = replay(&relay, "all");
+    assert!(seen.len() == 600 && sessions.iter().all(|events| seen.chunks(2).any(|pair| pair == events)));
+    assert_eq!(relay.metric("cluster_cold_reads", ""), 1);
+}
+
+#[test]
+fn a_replay_includes_the_sessions_that_do_not_fit_in_the_index() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+    let mut sent: Vec<_> = (0..1500).flat_map(|number| events(&number.to_string(), 0..1)).collect();
+    relay.publish(&sent);
+    wait_until("the relay warns", || relay.stderr().contains("more sessions than this relay can index"));
+    let mut seen = replay(&relay, "all");
+    seen.sort();
+    sent.sort();
+    assert!(seen == sent);
+}
+
+#[test]
+fn a_relay_that_has_refilled_only_redelivered_events_resumes_from_the_stream() {
+    let Some(nats) = Nats::start() else { return };
+    let (first, sent) = (nats.relay(), events("s", 0..100));
+    first.publish(&sent);
+    large_events("filler", 0..200, 100_000).chunks(2).for_each(|chunk| first.publish(chunk));
+    first.publish(&sent[..3]);
+    let late = relay(&nats.url(), &[("AEP_BUFFER_BYTES", "2MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")]);
+    assert_eq!(replay(&late, &after(&["s"], 1)), sent[2..]);
+    assert_eq!(late.get("/history?session=s&limit=0").json()["last"]["seq"], 99);
+}

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::cursors::client::{CursorStream, Received};
+use crate::cursors::client::{CursorStream, Received, replayed};
 use crate::nats::{Nats, relay};
 use crate::support::{Relay, Sse, Ws, wait_until};
 use crate::{after, events, is_ready, large_events, replay};
@@ -134,4 +134,17 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
             assert!(events == others && matches!(gaps[..], [at] if at <= lost), "{lost} {filter}: {gaps:?}");
         }
     }
+}
+
+#[test]
+fn purging_one_session_leaves_another_that_skips_positions_readable() {
+    let Some(nats) = Nats::start() else { return };
+    let (first, kept) = (nats.relay(), events("kept", 0..40).into_iter().step_by(10).collect::<Vec<_>>());
+    first.publish(&kept);
+    first.publish(&events("s", 0..3));
+    drop(first);
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": subject() }).to_string());
+    let relay = nats.relay();
+    assert_eq!(replay(&relay, "all"), kept);
+    assert_eq!(CursorStream::resume(&relay, "{}", "start").replay(), replayed(&[], &kept));
 }

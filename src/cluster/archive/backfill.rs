@@ -48,8 +48,8 @@ pub(in crate::cluster) async fn run(context: Arc<ClusterContext>, numbering: Str
         sleep(RETRY_DELAY).await;
     }
     let CatalogBackfill { catalog, issuers, unread, hole, .. } = backfill;
-    let disordered = context.catalog().prepend(catalog, issuers, (unread, hole));
-    context.link.disordered.fetch_max(disordered, Ordering::Release);
+    context.catalog().prepend(catalog, issuers, (unread, hole));
+    context.link.disordered.store(context.catalog().disordered(), Ordering::Release);
     tracing::info!(seconds = began.elapsed().as_secs(), "indexed the sessions in the NATS stream");
 }
 
@@ -63,7 +63,7 @@ impl CatalogBackfill {
                 if self.next == 1 {
                     self.unread = missing;
                 } else {
-                    self.hole = missing;
+                    self.hole = missing + 1;
                 }
                 self.continuity = ContinuityCheck::default();
             }
@@ -83,12 +83,13 @@ impl CatalogBackfill {
         let (Ok(record), numbering) = (ParsedRecord::parse(&stored.payload), self.catalog.numbering()) else { return };
         match self.continuity.check(&record, stored.topic, stored.sequence) {
             RecordOrder::Next => self.issuers.on_record(record.instance, stored),
-            RecordOrder::Repeat => return self.catalog.on_record(stored.sequence, true),
+            RecordOrder::Repeat => return self.catalog.on_record(stored, true),
             RecordOrder::AfterGap => {
                 (self.hole, self.continuity) = (numbering.before(stored.sequence), ContinuityCheck::default());
                 return self.apply(stored);
             }
         }
+        self.catalog.on_record(stored, false);
         for (arrival, line) in record.lines(numbering.0 + stored.sequence) {
             if let RecordLine::Note(note, _) = &line {
                 self.issuers.on_note(record.instance, note, (stored.sequence, stored.time_ms));

@@ -6,15 +6,13 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use super::catalog::StreamCatalog;
-use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, StreamChunk};
+use super::chunk::{CHUNK_BYTES, ChunkEvent, ChunkKey, ChunkKind, StreamChunk};
 
 /// How long an unused chunk stays cached.
 pub(super) const CACHE_TIME: Duration = Duration::from_secs(30);
 /// How long after a page a half-read chunk is safe from eviction. Replays would otherwise reload each other's chunks
 /// for every page.
 pub(super) const PIN_TIME: Duration = Duration::from_millis(250);
-/// The least that a chunk counts for, which limits their number.
-const CHUNK_BYTES_MIN: usize = 16 << 10;
 
 pub(super) struct CachedChunk {
     pub chunk: StreamChunk,
@@ -25,7 +23,10 @@ pub(super) struct CachedChunk {
 
 pub(super) struct ChunkCache {
     chunks: BTreeMap<ChunkKey, CachedChunk>,
+    bytes: usize,
     bytes_max: usize,
+    /// When unused chunks were last dropped.
+    swept: Instant,
     /// The catalog's version and floor, as of which the chunks are valid.
     version: u64,
     floor: u64,
@@ -33,13 +34,14 @@ pub(super) struct ChunkCache {
 
 impl ChunkCache {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { chunks: BTreeMap::new(), bytes_max, version: 0, floor: 0 }
+        Self { chunks: BTreeMap::new(), bytes: 0, bytes_max, swept: Instant::now(), version: 0, floor: 0 }
     }
 
     /// Drops what the stream no longer has.
     pub(super) fn follow(&mut self, catalog: &StreamCatalog) {
         if std::mem::replace(&mut self.version, catalog.version()) != self.version {
             self.chunks.clear();
+            self.bytes = 0;
         }
         if std::mem::replace(&mut self.floor, catalog.floor()) != self.floor {
             for (_, cached) in self.chunks.iter_mut().filter(|((_, after), _)| *after < self.floor) {
@@ -51,12 +53,14 @@ impl ChunkCache {
     pub(super) fn insert(&mut self, key: ChunkKey, chunk: StreamChunk) {
         let names = match &key.0 {
             ChunkKind::Part(name) => name.len(),
-            ChunkKind::Window(names) => names.iter().flatten().map(|name| name.len()).sum(),
+            ChunkKind::Window(None) => 0,
+            ChunkKind::Window(Some(names)) | ChunkKind::Batch(names) => names.iter().map(|name| name.len()).sum(),
         };
         let events: usize = chunk.events.iter().map(ChunkEvent::bytes).sum();
-        let bytes = CHUNK_BYTES_MIN.max(names + events + size_of_val(&chunk.duplicates[..]));
-        self.chunks
-            .insert(key, CachedChunk { chunk, is_half_read: Cell::new(false), used: Cell::new(Instant::now()), bytes });
+        let bytes = CHUNK_BYTES + names + events;
+        let cached = CachedChunk { chunk, is_half_read: Cell::new(false), used: Cell::new(Instant::now()), bytes };
+        self.bytes += bytes;
+        self.bytes -= self.chunks.insert(key, cached).map_or(0, |replaced| replaced.bytes);
     }
 
     /// Returns the part with this key, if it reaches the arrival number `until`.
@@ -82,22 +86,24 @@ impl ChunkCache {
     /// chunks, so `keeps_latest` spares the one that was used last, whatever its size.
     pub(super) fn make_room(&mut self, keeps_latest: bool) -> bool {
         let now = Instant::now();
-        self.chunks.retain(|_, cached| now - cached.used.get() < CACHE_TIME);
-        let spared = self.chunks.values().map(|cached| cached.used.get()).max().filter(|_| keeps_latest);
-        let mut bytes: usize = self.chunks.values().map(|cached| cached.bytes).sum();
-        while bytes > self.bytes_max {
-            let is_evictable = |cached: &CachedChunk| {
-                Some(cached.used.get()) != spared && (!cached.is_half_read.get() || now - cached.used.get() >= PIN_TIME)
-            };
-            let oldest = self
-                .chunks
-                .iter()
-                .filter(|(_, cached)| is_evictable(cached))
-                .min_by_key(|(_, cached)| cached.used.get());
-            let Some((key, cached)) = oldest else { return keeps_latest && self.chunks.len() == 1 };
-            bytes -= cached.bytes;
-            self.chunks.remove(&key.clone());
+        if self.bytes <= self.bytes_max && now - self.swept < CACHE_TIME {
+            return true;
         }
-        true
+        let mut oldest: Vec<_> = self.chunks.iter().collect();
+        oldest.sort_unstable_by_key(|(_, cached)| cached.used.get());
+        oldest.truncate(oldest.len().saturating_sub(keeps_latest.into()));
+        let mut evicted = Vec::new();
+        for (key, cached) in oldest {
+            let age = now - cached.used.get();
+            let is_pinned = cached.is_half_read.get() && age < PIN_TIME;
+            // Freeing a little more than necessary spares the next loads this search.
+            if age >= CACHE_TIME || (self.bytes > self.bytes_max / 8 * 7 && !is_pinned) {
+                self.bytes -= cached.bytes;
+                evicted.push(key.clone());
+            }
+        }
+        evicted.iter().for_each(|key| drop(self.chunks.remove(key)));
+        self.swept = now;
+        self.bytes <= self.bytes_max || (keeps_latest && self.chunks.len() == 1)
     }
 }

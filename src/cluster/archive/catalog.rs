@@ -1,7 +1,7 @@
 //! The index of the stream's sessions, by name and by their last event. An expired session stays as a tombstone.
 //!
 //! Above its memory limit, the catalog drops the least recently written sessions. Their events can still be read by
-//! name and by cursor.
+//! name and in order of arrival.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeBounds;
@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::chunk::StreamChunk;
 use super::session::CatalogSession;
 use crate::cluster::issuers::IssuerTable;
+use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{first_arrival, index_of};
 use crate::relay::cursor::UncheckedTag;
 use crate::relay::event::Event;
@@ -44,7 +45,7 @@ pub(in crate::cluster) struct StreamCatalog {
     version: u64,
     /// Whether the catalog covers the records before the feed's first.
     is_complete: bool,
-    // The following six are arrival numbers, or 0.
+    // The following seven are arrival numbers, or 0.
     /// How far the stream has been read.
     until: u64,
     /// How far NATS has discarded it.
@@ -57,6 +58,11 @@ pub(in crate::cluster) struct StreamCatalog {
     hole: u64,
     /// The last event of any session that the catalog has dropped.
     dropped: u64,
+    /// The last event that was a duplicate or came out of order.
+    disordered: u64,
+    /// The number of records read, and their bytes.
+    records: u64,
+    record_bytes: u64,
     slots: Vec<Option<Box<CatalogSession>>>,
     vacant: Vec<u32>,
     by_name: HashMap<Arc<str>, u32>,
@@ -69,7 +75,8 @@ pub(in crate::cluster) struct StreamCatalog {
     issuers: IssuerTable,
     revoked_until_ms: u64,
     /// The sums of [`CatalogSession::bytes`], and their common limit.
-    bytes: (usize, usize),
+    entry_bytes: usize,
+    end_bytes: usize,
     bytes_max: usize,
     /// The sessions below this rank have dropped their first and latest event.
     stripped: u64,
@@ -95,31 +102,31 @@ impl StreamCatalog {
     }
 
     /// Records that the stream has been read up to this record.
-    pub(in crate::cluster) fn on_record(&mut self, sequence: u64, is_repeat: bool) {
+    pub(in crate::cluster) fn on_record(&mut self, record: &StoredRecord, is_repeat: bool) {
+        let sequence = record.sequence;
+        self.records += 1;
+        self.record_bytes += record.payload.len() as u64;
         self.until = self.numbering.before(sequence + 1) - 1;
         if is_repeat && self.repeats.insert(sequence) && self.repeats.len() > REPEATS_MAX {
             self.repeats.pop_first();
         }
     }
 
-    /// Adds an event. Returns false if it is a duplicate or came out of order.
-    pub(in crate::cluster) fn add(&mut self, event: &Event<'_>, arrival: u64) -> bool {
-        let Some(name) = event.session() else { return true };
+    pub(in crate::cluster) fn add(&mut self, event: &Event<'_>, arrival: u64) {
+        let Some(name) = event.session() else { return };
         let (floor, part_bytes) = (self.floor, PART_BYTES_MAX.min(self.bytes_max / 8));
         let add = |session: &mut CatalogSession| session.add(event, arrival, floor, part_bytes);
         let Some(&slot) = self.by_name.get(name) else {
             let mut session = CatalogSession::new(name.into(), event, arrival, !self.has_unlisted());
             add(&mut session);
             self.insert(Box::new(session));
-            self.trim();
-            return true;
+            return self.trim();
         };
-        let is_in_order = self.update(slot, add) == Some(true);
-        if !is_in_order {
+        if self.update(slot, add) == Some(false) {
             self.unverified.insert(slot);
+            self.disordered = arrival;
         }
         self.trim();
-        is_in_order
     }
 
     fn insert(&mut self, session: Box<CatalogSession>) -> u32 {
@@ -128,7 +135,8 @@ impl StreamCatalog {
             (self.slots.len() - 1) as u32
         });
         let (own, ends) = session.bytes();
-        self.bytes = (self.bytes.0 + INDEX_BYTES + own, self.bytes.1 + ends);
+        self.entry_bytes += INDEX_BYTES + own;
+        self.end_bytes += ends;
         self.by_name.insert(Arc::clone(session.name()), slot);
         self.by_rank.insert(session.rank(), slot);
         self.slots[slot as usize] = Some(session);
@@ -138,7 +146,8 @@ impl StreamCatalog {
     fn remove(&mut self, slot: u32) -> Option<Box<CatalogSession>> {
         let session = self.slots[slot as usize].take()?;
         let (own, ends) = session.bytes();
-        self.bytes = (self.bytes.0 - INDEX_BYTES - own, self.bytes.1 - ends);
+        self.entry_bytes -= INDEX_BYTES + own;
+        self.end_bytes -= ends;
         self.by_name.remove(session.name());
         self.by_rank.remove(&session.rank());
         self.unverified.remove(&slot);
@@ -151,7 +160,8 @@ impl StreamCatalog {
         let (rank, before) = (session.rank(), session.bytes());
         let result = change(session);
         let after = session.bytes();
-        self.bytes = (self.bytes.0 + after.0 - before.0, self.bytes.1 + after.1 - before.1);
+        self.entry_bytes = self.entry_bytes + after.0 - before.0;
+        self.end_bytes = self.end_bytes + after.1 - before.1;
         if session.rank() != rank {
             self.by_rank.remove(&rank);
             self.by_rank.insert(session.rank(), slot);
@@ -161,20 +171,20 @@ impl StreamCatalog {
 
     /// Frees memory. A quarter of the limit is reserved for the first and latest events of the newest sessions.
     fn trim(&mut self) {
-        while self.bytes.0 > self.bytes_max / 4 * 3
+        while self.entry_bytes > self.bytes_max / 4 * 3
             && let Some(oldest) = self.by_rank.values().next().copied().and_then(|slot| self.remove(slot))
         {
             let had_unlisted = self.has_unlisted();
-            self.dropped = self.dropped.max(oldest.arrivals().1);
+            self.dropped = self.dropped.max(oldest.last_arrival());
             if self.has_unlisted() && !had_unlisted {
                 tracing::warn!(
                     sessions = self.by_name.len(),
-                    "the NATS stream has more sessions than this relay can index, so /history and from=all leave out \
+                    "the NATS stream has more sessions than this relay can index, so /history leaves out \
                      the oldest; raise AEP_CLUSTER_COLD_BYTES"
                 );
             }
         }
-        while self.bytes.0 + self.bytes.1 > self.bytes_max
+        while self.entry_bytes + self.end_bytes > self.bytes_max
             && let Some((&rank, &slot)) = self.by_rank.range(self.stripped..).next()
         {
             self.stripped = rank + 1;
@@ -183,12 +193,12 @@ impl StreamCatalog {
     }
 
     /// Adds the catalog of the earlier records, which lacks those up to the arrival numbers `unread` and, in part,
-    /// `hole`. Returns the arrival number of the last event that has turned out to be out of order.
-    pub(super) fn prepend(&mut self, mut older: Self, issuers: IssuerTable, (unread, hole): (u64, u64)) -> u64 {
+    /// `hole`.
+    pub(super) fn prepend(&mut self, mut older: Self, issuers: IssuerTable, (unread, hole): (u64, u64)) {
         if older.has_unlisted() {
             self.slots.iter_mut().flatten().for_each(|session| session.doubt_beginning());
         }
-        let (had_unlisted, mut disordered) = (self.has_unlisted(), 0);
+        let had_unlisted = self.has_unlisted();
         for mut session in older.slots.into_iter().flatten() {
             match self.by_name.get(session.name()).copied().and_then(|slot| self.remove(slot)) {
                 // The session's later events may have been dropped.
@@ -196,7 +206,7 @@ impl StreamCatalog {
                 None => {}
                 Some(later) => {
                     if !session.append(*later) {
-                        disordered = disordered.max(session.arrivals().1);
+                        self.disordered = self.disordered.max(session.last_arrival());
                     }
                 }
             }
@@ -204,6 +214,8 @@ impl StreamCatalog {
             let slot = self.insert(session);
             self.unverified.extend((!is_regular).then_some(slot));
         }
+        self.records += older.records;
+        self.record_bytes += older.record_bytes;
         self.repeats.append(&mut older.repeats);
         (self.issuers, self.unread, self.hole) = (issuers, unread, hole);
         self.revoke_tags(0);
@@ -211,7 +223,6 @@ impl StreamCatalog {
         self.floor = self.floor.max(unread);
         (self.is_complete, self.version, self.stripped) = (true, self.version + 1, 0);
         self.trim();
-        disordered
     }
 
     /// Applies a part of a session that was loaded from the arrival number `after` on.
@@ -251,6 +262,24 @@ impl StreamCatalog {
 
     pub(super) fn session(&self, name: &str) -> Option<&CatalogSession> {
         self.slots[*self.by_name.get(name)? as usize].as_deref()
+    }
+
+    /// Returns a session's entry if that describes all of its events in the stream.
+    pub(super) fn indexed(&self, name: &str) -> Option<&CatalogSession> {
+        self.session(name).filter(|session| {
+            let is_after_gap = session.known_since().max(self.floor + 1) >= self.gap;
+            self.is_complete && session.is_whole() && is_after_gap
+        })
+    }
+
+    /// Returns an arrival number after which every event is known to be new and in order.
+    pub(in crate::cluster) fn disordered(&self) -> u64 {
+        if self.is_complete { self.disordered } else { u64::MAX }
+    }
+
+    /// Returns about how many bytes the records between two arrival numbers have.
+    pub(super) fn estimate_bytes(&self, after: u64, until: u64) -> u64 {
+        index_of(until.saturating_sub(after)) * (self.record_bytes / self.records.max(1))
     }
 
     /// Returns the sessions in a range of ranks, with their slots.

@@ -6,12 +6,17 @@ use crate::base::footprint;
 use crate::relay::buffer::{Key, Stored};
 use crate::relay::event::{Outline, Position};
 
+/// The memory that a cached chunk takes in addition to its events.
+pub(super) const CHUNK_BYTES: usize = 512;
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ChunkKind {
     /// A part of a session, sorted by position. If it is too large or has a gap, its beginning is cut off.
     Part(Arc<str>),
     /// The events of these sessions, or of all, in order of arrival. If it is too large, it ends early.
     Window(Option<Vec<Arc<str>>>),
+    /// All events of these sessions. It is cached as one part for each.
+    Batch(Vec<Arc<str>>),
 }
 
 /// A chunk's kind, and the arrival number after which it begins.
@@ -52,13 +57,15 @@ pub(super) struct StreamChunk {
     pub until: u64,
     /// The arrival numbers before which NATS has lost a record, in ascending order.
     pub holes: Vec<u64>,
-    /// The arrival numbers of the duplicates that were left out.
-    pub duplicates: Vec<u64>,
+    /// The session and arrival number of each duplicate that was left out.
+    pub duplicates: Vec<(Arc<str>, u64)>,
     /// Whether a part lacks its beginning because it is too large, and the highest position there.
     pub is_oversized: bool,
     pub dropped: Option<Position>,
     /// Whether a gap in the stream may hide events after a part's last.
     pub has_uncertain_end: bool,
+    /// The position after the last jump that a gap in the stream may have caused. A resume gets nothing before it.
+    pub certain_from: Option<Position>,
     /// The hash of the agent of the first event.
     pub agent: u64,
 }

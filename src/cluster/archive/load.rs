@@ -1,10 +1,10 @@
 //! Reads a chunk from the stream, and checks that no record of it is missing.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use super::catalog::{StreamCatalog, StreamNumbering};
-use super::chunk::{ChunkEvent, ChunkKind, ChunkRequest, StreamChunk};
+use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, ChunkRequest, StreamChunk};
 use crate::cluster::ClusterContext;
 use crate::cluster::nats::RETRY_DELAY;
 use crate::cluster::record::{ParsedRecord, RecordTopic};
@@ -15,7 +15,7 @@ use crate::relay::event::{Parser, Position, Scope};
 const READ_ATTEMPTS: u32 = 4;
 /// A window ends after this many bytes.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
-/// The memory that a record takes while it is being checked.
+/// The memory that a record or a duplicate takes while it is being checked.
 const RECORD_BYTES: usize = 48;
 
 /// Tells the catalog which records NATS has discarded.
@@ -29,13 +29,51 @@ pub(super) async fn check_expiry(context: &ClusterContext) -> Result<(), String>
     Ok(())
 }
 
+/// Loads the chunk for `request`, or the parts in `batch`. Returns nothing if the catalog has changed meanwhile.
 pub(super) async fn load(
     context: &ClusterContext,
-    parser: &mut Parser,
     request: &ChunkRequest,
-) -> Result<StreamChunk, String> {
-    let (version, mut attempts) = (context.catalog().version(), 0);
-    let mut chunk = loop {
+    batch: Option<&ChunkRequest>,
+) -> Result<Vec<(ChunkKey, StreamChunk)>, String> {
+    let version = context.catalog().version();
+    let parts = match batch {
+        Some(batch) => split_batch(&batch.key.0, read(context, batch).await?),
+        None => None,
+    };
+    let mut chunks = match parts {
+        Some(parts) => parts,
+        None => vec![(request.key.clone(), read(context, request).await?)],
+    };
+    let mut catalog = context.catalog();
+    chunks.retain(|_| catalog.version() == version);
+    for (key, chunk) in &mut chunks {
+        if let (ChunkKind::Part(name), after) = key {
+            cut_at_losses(chunk, catalog.gap());
+            sort_part(chunk, &catalog, name);
+            catalog.verify(name, *after, chunk);
+        }
+        chunk.duplicates = Vec::new();
+    }
+    Ok(chunks)
+}
+
+/// Returns a part for each session of a batch, unless events are missing that could be those of any.
+fn split_batch(kind: &ChunkKind, batch: StreamChunk) -> Option<Vec<(ChunkKey, StreamChunk)>> {
+    let (ChunkKind::Batch(names), false) = (kind, batch.is_cut()) else { return None };
+    let empty = || StreamChunk { until: batch.until, ..StreamChunk::default() };
+    let mut parts: HashMap<_, _> = names.iter().map(|name| (Arc::clone(name), empty())).collect();
+    for event in batch.events {
+        parts.get_mut(&event.session)?.events.push(event);
+    }
+    for duplicate in batch.duplicates {
+        parts.get_mut(&duplicate.0)?.duplicates.push(duplicate);
+    }
+    Some(parts.into_iter().map(|(name, part)| ((ChunkKind::Part(name), 0), part)).collect())
+}
+
+async fn read(context: &ClusterContext, request: &ChunkRequest) -> Result<StreamChunk, String> {
+    let (parser, mut attempts) = (&mut Parser::lenient(context.shared.fingerprinter.clone()), 0);
+    let chunk = loop {
         attempts += 1;
         match ChunkLoader::new(context, parser, request).read().await {
             Ok(chunk) if chunk.holes.is_empty() || attempts == READ_ATTEMPTS || !context.stream.is_replicated() => {
@@ -45,23 +83,15 @@ pub(super) async fn load(
             Ok(_) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     };
-    let mut catalog = context.catalog();
     if let Some(hole) = chunk.holes.last() {
         context.metrics.cluster_gaps.increment();
         tracing::error!(
-            before_sequence = catalog.numbering().sequence_of(*hole),
+            before_sequence = context.catalog().numbering().sequence_of(*hole),
             "the NATS stream has lost part of a session's history, so consumers that need that part get a \
              notice instead; check the NATS servers' logs for storage or replication errors"
         );
     }
     context.metrics.cluster_cold_reads.add(u64::from(!chunk.events.is_empty()));
-    if let (ChunkKind::Part(name), after) = &request.key {
-        cut_at_losses(&mut chunk, catalog.gap());
-        sort_part(&mut chunk, &catalog, name);
-        if catalog.version() == version {
-            catalog.verify(name, *after, &chunk);
-        }
-    }
     Ok(chunk)
 }
 
@@ -72,11 +102,10 @@ fn cut_at_losses(chunk: &mut StreamChunk, gap: u64) {
     for event in &chunk.events {
         let Some(position) = event.position.filter(|_| event.position > uncertain_after) else { continue };
         if uncertain_after.is_some_and(|highest| !position.follows(highest)) {
-            chunk.holes.push(event.key.arrival() - 1);
+            chunk.certain_from = Some(position);
         }
         uncertain_after = (event.key.arrival() < gap).then_some(position);
     }
-    chunk.holes.sort_unstable();
     chunk.has_uncertain_end = uncertain_after.is_some();
     chunk.events.retain(|event| Some(&event.key.arrival()) > chunk.holes.last());
     if chunk.is_cut() {
@@ -107,6 +136,8 @@ struct ChunkLoader<'a> {
     request: &'a ChunkRequest,
     numbering: StreamNumbering,
     is_part: bool,
+    /// The sessions of a batch.
+    topics: Option<HashSet<RecordTopic>>,
     bytes_max: usize,
     chunk: StreamChunk,
     /// The sequence number of each missing record, and the arrival number before which it is missing.
@@ -117,7 +148,7 @@ struct ChunkLoader<'a> {
 
 impl<'a> ChunkLoader<'a> {
     fn new(context: &'a ClusterContext, parser: &'a mut Parser, request: &'a ChunkRequest) -> Self {
-        let (catalog, is_part) = (context.catalog(), matches!(request.key.0, ChunkKind::Part(_)));
+        let (catalog, is_part) = (context.catalog(), !matches!(request.key.0, ChunkKind::Window(_)));
         let bytes_max = if is_part { catalog.bytes_max() } else { WINDOW_BYTES_MAX.min(catalog.bytes_max() / 4) };
         let chunk = StreamChunk { until: request.until.unwrap_or(catalog.until()), ..StreamChunk::default() };
         Self {
@@ -126,6 +157,7 @@ impl<'a> ChunkLoader<'a> {
             request,
             numbering: catalog.numbering(),
             is_part,
+            topics: None,
             bytes_max,
             chunk,
             missing: Vec::new(),
@@ -137,6 +169,10 @@ impl<'a> ChunkLoader<'a> {
     async fn read(mut self) -> Result<StreamChunk, String> {
         match &self.request.key.0 {
             ChunkKind::Part(name) => self.read_subject(Some(name)).await?,
+            ChunkKind::Batch(names) => {
+                self.topics = Some(names.iter().map(|name| RecordTopic::session(name)).collect());
+                self.read_subject(None).await?;
+            }
             ChunkKind::Window(None) => self.read_subject(None).await?,
             ChunkKind::Window(Some(names)) => {
                 for name in names {
@@ -171,7 +207,7 @@ impl<'a> ChunkLoader<'a> {
     async fn read_subject(&mut self, name: Option<&Arc<str>>) -> Result<(), String> {
         let (context, numbering, after) = (self.context, self.numbering, self.request.key.1);
         let (first, end) = (numbering.sequence_of(after + 1).max(1), numbering.sequence_of(self.chunk.until));
-        let newest = name.and_then(|name| Some(context.catalog().session(name)?.arrivals().1));
+        let newest = name.and_then(|name| Some(context.catalog().session(name)?.last_arrival()));
         if newest.is_some_and(|newest| newest <= after) {
             return Ok(());
         }
@@ -195,7 +231,8 @@ impl<'a> ChunkLoader<'a> {
                 self.missing.push((sequence - 1, before));
             }
             next = sequence + 1;
-            if let Ok(record) = ParsedRecord::parse(&stored.payload)
+            if self.topics.as_ref().is_none_or(|wanted| stored.topic.is_some_and(|topic| wanted.contains(&topic)))
+                && let Ok(record) = ParsedRecord::parse(&stored.payload)
                 && seen.insert((record.instance, record.number))
                 && !context.catalog().is_repeat(sequence)
             {
@@ -258,8 +295,8 @@ impl<'a> ChunkLoader<'a> {
                 bytes += loaded.bytes();
                 events.push_back(loaded);
             } else {
-                bytes += size_of_val(&arrival);
-                self.chunk.duplicates.push(arrival);
+                bytes += RECORD_BYTES;
+                self.chunk.duplicates.push((loaded.session, arrival));
             }
         }
         bytes

@@ -7,7 +7,9 @@
 //!
 //! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache and the chunk that is being loaded.
 
+mod attributes;
 pub(super) mod backfill;
+mod batch;
 mod cache;
 pub(super) mod catalog;
 mod chunk;
@@ -48,35 +50,37 @@ struct StreamArchive {
     context: Arc<ClusterContext>,
     parser: Parser,
     cache: ChunkCache,
+    jobs: UnboundedReceiver<PageJob>,
+    /// The jobs that need a chunk to be loaded.
+    waiting: VecDeque<PageJob>,
 }
 
 /// Answers `jobs` until the channel closes. Each connection has at most one job at a time.
-pub(super) async fn serve(context: Arc<ClusterContext>, mut jobs: UnboundedReceiver<PageJob>) {
+pub(super) async fn serve(context: Arc<ClusterContext>, jobs: UnboundedReceiver<PageJob>) {
     let parser = Parser::lenient(context.shared.fingerprinter.clone());
     let cache = ChunkCache::new(context.catalog().bytes_max());
-    let mut archive = StreamArchive { context, parser, cache };
-    let mut waiting: VecDeque<PageJob> = VecDeque::new();
+    let mut archive = StreamArchive { context, parser, cache, jobs, waiting: VecDeque::new() };
     loop {
         if archive.cache.make_room(false)
-            && let Some(job) = waiting.pop_front()
+            && let Some(job) = archive.waiting.pop_front()
         {
             if let Err((job, error)) = archive.answer(job).await {
                 tracing::warn!(
                     "cannot read history from NATS, so the relay tells resuming consumers to reconnect: {error}"
                 );
-                for (_, read) in waiting.drain(..).chain([job]) {
+                for (_, read) in archive.waiting.drain(..).chain([job]) {
                     archive.context.post(read.reader, RelayNotice::PageFailed(read.request.requester));
                 }
             }
         } else {
-            match timeout(if waiting.is_empty() { CACHE_TIME } else { PIN_TIME }, jobs.recv()).await {
-                Ok(Some(job)) => waiting.extend(archive.attempt(job).map(|(job, _)| job)),
+            match timeout(if archive.waiting.is_empty() { CACHE_TIME } else { PIN_TIME }, archive.jobs.recv()).await {
+                Ok(Some(job)) => archive.accept(job),
                 Ok(None) => return,
                 Err(_) => {}
             }
         }
-        for _ in 0..jobs.len() {
-            waiting.extend(jobs.try_recv().ok().and_then(|job| archive.attempt(job)).map(|(job, _)| job));
+        for _ in 0..archive.jobs.len() {
+            archive.jobs.try_recv().into_iter().for_each(|job| archive.accept(job));
             tokio::task::yield_now().await;
         }
         tokio::task::yield_now().await;
@@ -102,13 +106,32 @@ impl StreamArchive {
             if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.make_room(true)) {
                 break;
             }
-            match load::load(&self.context, &mut self.parser, &request).await {
-                Ok(chunk) => self.cache.insert(request.key, chunk),
-                Err(error) => return Err((job, error)),
+            let batch = batch::plan(&self.context.catalog(), &self.cache, &job.1.request, &request);
+            if let Err(error) = self.load(&request, batch.as_ref()).await {
+                return Err((job, error));
             }
         }
         send_unfinished(&self.context, job);
         Ok(())
+    }
+
+    /// Loads chunks into the cache, and meanwhile answers the jobs that need none.
+    async fn load(&mut self, request: &ChunkRequest, batch: Option<&ChunkRequest>) -> Result<(), String> {
+        let context = Arc::clone(&self.context);
+        let mut loading = std::pin::pin!(load::load(&context, request, batch));
+        let chunks = loop {
+            tokio::select! {
+                chunks = &mut loading => break chunks?,
+                Some(job) = self.jobs.recv() => self.accept(job),
+            }
+        };
+        chunks.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
+        Ok(())
+    }
+
+    fn accept(&mut self, job: PageJob) {
+        let unfinished = self.attempt(job);
+        self.waiting.extend(unfinished.map(|(job, _)| job));
     }
 
     /// Answers a job without reading from NATS. Otherwise returns it, with the chunk that it needs next.

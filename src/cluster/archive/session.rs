@@ -9,18 +9,20 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::chunk::{ChunkEvent, StreamChunk};
+use super::attributes::AttributeSummary;
+use super::chunk::{CHUNK_BYTES, ChunkEvent, StreamChunk};
 use crate::base::footprint;
 use crate::relay::buffer::{Marks, agent_hash};
 use crate::relay::event::{Event, Position, Scope};
-use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
+use crate::relay::filter::Filter;
+use crate::relay::filter::partial::GroupMatch;
 use crate::relay::mail::progress::Asked;
-use crate::relay::replay::store::{EventSelection, SessionFacts};
+use crate::relay::replay::store::SessionFacts;
 
 /// An event is compared with this many of its session's latest.
-const RECENT_EVENTS: usize = 16;
-/// With more agents than this, a filter on `agent` must read the session.
-const AGENTS_MAX: usize = 4;
+const RECENT_EVENTS: usize = 32;
+/// The most duplicates and irregular events that are noted for a session. A cursor can get an older duplicate again.
+const NOTED_EVENTS_MAX: usize = 4096;
 /// A larger first or latest event is not kept.
 const END_BYTES_MAX: usize = 4 << 10;
 /// With this many irregular events, further jumps in `seq` are not noted. Their expiry can then cause a needless
@@ -84,14 +86,14 @@ pub(super) struct CatalogSession {
     rank: u64,
     last: u64,
     /// The arrival numbers before and after the last pause in which all of the session's events expired.
-    pause: (u64, u64),
+    expired_rank: u64,
+    revived: u64,
     lowest: Option<Position>,
     highest: Option<Position>,
     is_disordered: bool,
     /// The hash of the agent that began the session.
     agent: u64,
-    agents: Vec<Box<str>>,
-    times: (i64, i64),
+    attributes: AttributeSummary,
     /// Never empty.
     parts: Vec<SessionPart>,
     last_part_bytes: usize,
@@ -108,6 +110,12 @@ pub(super) fn preceding(Position { epoch, seq }: Position) -> Option<Position> {
     seq.checked_sub(1).map(|seq| Position { epoch, seq }).or_else(|| Asked::before_epoch(epoch))
 }
 
+fn limit_notes<T>(notes: &mut Vec<T>) {
+    if notes.len() > NOTED_EVENTS_MAX {
+        *notes = notes.split_off(notes.len() - NOTED_EVENTS_MAX / 2);
+    }
+}
+
 fn keep_end(end: &mut Vec<u8>, raw: &[u8]) {
     end.clear();
     if raw.len() <= END_BYTES_MAX {
@@ -120,21 +128,25 @@ impl CatalogSession {
     pub(super) fn new(name: Arc<str>, event: &Event<'_>, arrival: u64, is_whole: bool) -> Self {
         // A command's `agent` names its sender, not the session's agent.
         let agent = if event.scope() == Scope::Command { 0 } else { agent_hash(event.agent()) };
-        Self { name, is_whole, known_since: arrival, agent, times: (i64::MAX, i64::MIN), ..Self::default() }
+        Self { name, is_whole, known_since: arrival, agent, ..Self::default() }
     }
 
     /// Adds an event. Returns whether it is new and in order. The events up to the arrival number `floor` have expired.
     pub(super) fn add(&mut self, event: &Event<'_>, arrival: u64, floor: u64, part_bytes: usize) -> bool {
         let is_first = std::mem::replace(&mut self.last, arrival) <= floor;
         if is_first {
-            self.pause = (self.rank, arrival);
+            (self.expired_rank, self.revived) = (self.rank, arrival);
+            (self.attributes, self.is_disordered) = (AttributeSummary::default(), false);
             (self.parts, self.last_part_bytes) = (vec![SessionPart::default()], 0);
             self.recent = RecentFingerprints::default();
+            self.drop_expired(floor);
             keep_end(&mut self.ends[0], event.raw());
         }
+        limit_notes(&mut self.duplicates);
+        limit_notes(&mut self.irregular);
         let (position, fingerprint) = (event.position(), event.fingerprint() as u64);
         let is_copy = self.recent.fingerprints.contains(&fingerprint);
-        if is_copy && self.pause.1 > floor {
+        if is_copy && self.revived > floor {
             self.duplicates.push(arrival);
             return false;
         }
@@ -162,16 +174,14 @@ impl CatalogSession {
         self.lowest = self.lowest.into_iter().chain(position).min();
         self.highest = self.highest.max(position);
         self.recent.add(fingerprint, self.highest);
-        let time_ms = event.time_ms();
-        self.times = (self.times.0.min(time_ms), self.times.1.max(time_ms));
-        self.add_agent(event.agent());
+        self.attributes.add(event);
         !is_late && !is_copy
     }
 
     fn update_ends(&mut self, event: &Event<'_>, is_late: bool) {
         if !is_late || event.position() == self.highest {
             keep_end(&mut self.ends[1], event.raw());
-        } else if self.pause.0 > 0 {
+        } else if self.expired_rank > 0 {
             // The lowest and the highest position may have expired.
             self.drop_ends();
         } else if event.position() < self.lowest {
@@ -190,12 +200,6 @@ impl CatalogSession {
         };
         if is_irregular {
             self.irregular.push(IrregularEvent { arrival, highest_before, is_sequenced });
-        }
-    }
-
-    fn add_agent(&mut self, agent: &str) {
-        if self.agents.len() <= AGENTS_MAX && self.agents.iter().all(|known| **known != *agent) {
-            self.agents.push(agent.into());
         }
     }
 
@@ -228,6 +232,8 @@ impl CatalogSession {
             self.join_parts_above(later.lowest);
         }
         let joined = later.parts.partition_point(|part| part.position <= self.highest);
+        self.last_part_bytes =
+            if joined > 1 { usize::MAX } else { self.last_part_bytes.saturating_add(later.last_part_bytes) };
         later.parts.drain(..joined).for_each(|part| self.extend_last_part(part));
         // An event without a position may be a copy too.
         let may_repeat = overlaps || later.irregular.iter().any(|event| !event.is_sequenced);
@@ -250,13 +256,12 @@ impl CatalogSession {
             self.irregular.push(IrregularEvent { highest_before: event.highest_before.max(self.highest), ..event });
         }
         self.recent = RecentFingerprints { overwritten: later.recent.overwritten.max(self.highest), ..later.recent };
-        (self.last, self.last_part_bytes) = (later.last, later.last_part_bytes);
+        self.last = later.last;
         self.lowest = self.lowest.into_iter().chain(later.lowest).min();
         self.highest = self.highest.max(later.highest);
         self.is_disordered |= later.is_disordered;
         self.is_whole &= later.is_whole;
-        self.times = (self.times.0.min(later.times.0), self.times.1.max(later.times.1));
-        later.agents.iter().for_each(|agent| self.add_agent(agent));
+        self.attributes.merge(&later.attributes);
         !overlaps
     }
 
@@ -267,7 +272,7 @@ impl CatalogSession {
             part.unverified = (last > chunk.until).then_some((chunk.until + 1, last));
             let is_in_range = |arrival: &u64| (first..=last).contains(arrival);
             let known = self.duplicates.len();
-            self.duplicates.extend(chunk.duplicates.iter().copied().filter(is_in_range));
+            self.duplicates.extend(chunk.duplicates.iter().map(|(_, arrival)| *arrival).filter(is_in_range));
             self.duplicates.sort_unstable();
             self.duplicates.dedup();
             part.events = part.events.saturating_sub((self.duplicates.len() - known) as u64);
@@ -300,9 +305,19 @@ impl CatalogSession {
         self.rank
     }
 
-    /// Returns the arrival numbers of the first and the last known event.
-    pub(super) fn arrivals(&self) -> (u64, u64) {
-        (self.known_since, self.last)
+    pub(super) fn known_since(&self) -> u64 {
+        self.known_since
+    }
+
+    pub(super) fn last_arrival(&self) -> u64 {
+        self.last
+    }
+
+    /// Returns about how much memory the session takes once it is loaded, if it has only one part.
+    pub(super) fn undivided_bytes(&self) -> Option<usize> {
+        let [part] = self.parts[..] else { return None };
+        let overhead = footprint::item::<ChunkEvent>() + footprint::text(self.name.len());
+        self.last_part_bytes.checked_add(CHUNK_BYTES + part.events as usize * overhead)
     }
 
     /// Returns the parts that have not expired whole, or else the last.
@@ -312,7 +327,7 @@ impl CatalogSession {
 
     /// Returns whether events that `parts` counts have expired.
     pub(super) fn is_trimmed(&self, floor: u64) -> bool {
-        self.pause.1 <= floor
+        self.revived <= floor
     }
 
     pub(super) fn is_disordered(&self) -> bool {
@@ -342,7 +357,7 @@ impl CatalogSession {
 
     /// Returns the session's facts. They are exact if the first retained part is given, or if no event has expired.
     pub(super) fn facts(&self, floor: u64, first_part: Option<&StreamChunk>) -> SessionFacts {
-        let lost = if self.is_trimmed(floor) { self.rank.min(floor) } else { self.pause.0 };
+        let lost = if self.is_trimmed(floor) { self.rank.min(floor) } else { self.expired_rank };
         let removed = (lost > 0).then(|| {
             let oldest = first_part.and_then(|part| part.events.iter().min_by_key(|event| event.key.arrival()));
             let highest = oldest.map_or(self.highest, |oldest| self.highest_before(oldest));
@@ -358,33 +373,15 @@ impl CatalogSession {
         SessionFacts { marks, earliest, known_since: self.known_since, rank: self.rank, has_uncertain_end: false }
     }
 
-    /// Returns which of the session's events match, as far as their agents and times show.
-    pub(super) fn matches(&self, selection: &EventSelection<'_>) -> GroupMatch {
-        let session = Some(&*self.name);
-        let of_agent =
-            |agent| selection.filter.matches_group(KnownAttributes { session, agent, ..KnownAttributes::default() });
-        if !self.is_whole {
-            return of_agent(None).min(GroupMatch::Unknown);
-        }
-        let others = (self.agents.len() > AGENTS_MAX).then_some(None);
-        let agents = self.agents.iter().map(|agent| Some(&**agent)).chain(others).map(of_agent);
-        let by_agent = agents.reduce(|one, other| if one == other { one } else { GroupMatch::Unknown });
-        by_agent.unwrap_or(GroupMatch::Unknown).min(self.matches_times(&selection.times))
-    }
-
-    fn matches_times(&self, times: &RangeInclusive<i64>) -> GroupMatch {
-        match self.times {
-            (first, last) if times.contains(&first) && times.contains(&last) => GroupMatch::All,
-            (first, last) if last < *times.start() || first > *times.end() => GroupMatch::None,
-            _ => GroupMatch::Unknown,
-        }
+    /// Returns which of the session's events match.
+    pub(super) fn matches(&self, filter: &Filter, times: &RangeInclusive<i64>) -> GroupMatch {
+        if self.is_whole { self.attributes.matches(&self.name, filter, times) } else { GroupMatch::Unknown }
     }
 
     /// Returns the bytes of the entry without its first and latest event, and the bytes of those two.
     pub(super) fn bytes(&self) -> (usize, usize) {
         let lists = size_of_val(&self.parts[..]) + size_of_val(&self.duplicates[..]) + size_of_val(&self.irregular[..]);
-        let agents: usize = self.agents.iter().map(|agent| footprint::text(agent.len())).sum();
-        let own = size_of::<Self>() + footprint::text(self.name.len()) + 2 * lists + agents;
+        let own = size_of::<Self>() + footprint::text(self.name.len()) + 2 * lists + self.attributes.heap_bytes();
         (own, self.ends.iter().map(Vec::capacity).sum())
     }
 }

@@ -12,7 +12,7 @@ use crate::relay::cursor::UncheckedTag;
 use crate::relay::filter::partial::GroupMatch;
 use crate::relay::mail::cluster::StreamRead;
 use crate::relay::mail::page::CachedSession;
-use crate::relay::mail::progress::PageSource;
+use crate::relay::mail::progress::{PageSource, ReplayPhase};
 use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
 use crate::relay::replay::store::{
     ArrivalVisitor, EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, MatchSummary, SessionBatch,
@@ -42,6 +42,8 @@ pub(super) struct StreamStore<'a> {
     /// The session for which the owner passed the request on, and what its memory has of that.
     requested: Option<Arc<str>>,
     cached: Option<CachedSession>,
+    /// Whether the request resumes that session from a position.
+    is_resume: bool,
     need: Cell<StreamNeed>,
 }
 
@@ -55,6 +57,8 @@ impl<'a> StreamStore<'a> {
             unchecked: progress.joint.as_ref().and_then(|range| range.unchecked),
             requested: progress.requested_session().cloned(),
             cached: read.cached,
+            is_resume: matches!(&progress.phase, ReplayPhase::Positions { asked, .. }
+                if asked.front().is_some_and(|first| first.last_seen().is_some())),
             need: Cell::new(StreamNeed::Backfill),
         }
     }
@@ -73,28 +77,19 @@ impl<'a> StreamStore<'a> {
         Err(StoreMiss)
     }
 
-    /// Returns a session's entry if that describes all of its events in the stream.
-    fn indexed(&self, name: &str) -> Option<&'a CatalogSession> {
-        let catalog = self.catalog;
-        catalog.session(name).filter(|session| {
-            let is_after_gap = session.arrivals().0.max(catalog.floor() + 1) >= catalog.gap();
-            catalog.is_complete() && session.is_whole() && is_after_gap
-        })
-    }
-
     /// Returns the parts of a session that may have events.
     fn parts(&self, name: &str) -> &'a [SessionPart] {
         let (catalog, floor) = (self.catalog, self.catalog.floor());
         match catalog.session(name) {
             None if catalog.is_complete() && !catalog.has_unlisted() => &[],
-            Some(session) if session.arrivals().1 <= floor => &[],
-            _ => self.indexed(name).map_or(UNDIVIDED, |session| session.parts(floor)),
+            Some(session) if session.last_arrival() <= floor => &[],
+            _ => self.catalog.indexed(name).map_or(UNDIVIDED, |session| session.parts(floor)),
         }
     }
 
     fn part(&self, name: &str, parts: &[SessionPart], index: usize) -> StoreResult<&'a CachedChunk> {
         let request = part_request(name, parts, index);
-        let newest = self.catalog.session(name).map(|session| session.arrivals().1);
+        let newest = self.catalog.session(name).map(|session| session.last_arrival());
         match self.cache.part(&request.key, request.until.or(newest).unwrap_or(u64::MAX).min(self.until)) {
             Some(part) if part.chunk.is_oversized && !self.catalog.is_complete() => self.miss(StreamNeed::Backfill),
             Some(part) => Ok(part),
@@ -123,10 +118,10 @@ impl<'a> StreamStore<'a> {
 
     /// Returns whether the session's events from before memory's first cannot matter to the read.
     fn confirms(&self, name: &str, cached: &CachedSession, need: SessionNeed) -> bool {
-        let Some(session) = self.indexed(name).filter(|_| cached.needs_confirmation) else { return false };
+        let Some(session) = self.catalog.indexed(name).filter(|_| cached.needs_confirmation) else { return false };
         let reaches_back =
             matches!(need, SessionNeed::Events(from) if cached.earliest.is_some() && cached.earliest <= from);
-        let has_all = session.arrivals().0 >= cached.arrivals.0 && !self.began_earlier(&cached.marks);
+        let has_all = session.known_since() >= cached.known_since && !self.began_earlier(&cached.marks);
         has_all || (reaches_back && session.is_regular())
     }
 
@@ -138,17 +133,18 @@ impl<'a> StreamStore<'a> {
     /// Returns a session's facts, given its first part.
     fn loaded_facts(&self, name: &str, part: &StreamChunk) -> Option<SessionFacts> {
         let known = self.catalog.session(name).map(|session| session.facts(self.catalog.floor(), Some(part)));
-        if part.events.is_empty() && known.is_none() || self.indexed(name).is_some() && !part.is_cut() {
+        if part.events.is_empty() && known.is_none() || self.catalog.indexed(name).is_some() && !part.is_cut() {
             return known;
         }
         let known = known.unwrap_or_default();
         let highest = part.events.last().and_then(|last| last.key.placement()).max(known.marks.highest_admitted());
+        let lowest = part.earliest().max(part.certain_from.filter(|_| self.is_resume));
         let has_lost = part.is_cut() || known.marks.has_evicted();
-        let removed = has_lost.then(|| (part.earliest().map_or(highest, preceding), true));
+        let removed = has_lost.then(|| (lowest.map_or(highest, preceding), true));
         let agent = if part.agent == 0 { known.marks.agent() } else { part.agent };
         let lost = part.holes.last().copied().unwrap_or(0).max(known.marks.evicted_arrival());
-        let marks = Marks::of_stored(part.earliest().or(highest), highest, removed, agent).with_evicted_arrival(lost);
-        let earliest = part.earliest().or(marks.earliest_to_come());
+        let marks = Marks::of_stored(lowest.or(highest), highest, removed, agent).with_evicted_arrival(lost);
+        let earliest = lowest.or(marks.earliest_to_come());
         Some(SessionFacts { marks, earliest, has_uncertain_end: part.has_uncertain_end, ..known })
     }
 
@@ -179,8 +175,9 @@ fn part_request(name: &str, parts: &[SessionPart], index: usize) -> ChunkRequest
 }
 
 fn is_wanted(session: &CatalogSession, selection: &EventSelection<'_>) -> bool {
-    let has_begun = |until| session.arrivals().0 <= until || !session.is_whole();
-    selection.until_of(session.name()).is_some_and(has_begun) && session.matches(selection) != GroupMatch::None
+    let has_begun = |until| session.known_since() <= until || !session.is_whole();
+    selection.until_of(session.name()).is_some_and(has_begun)
+        && session.matches(selection.filter, &selection.times) != GroupMatch::None
 }
 
 /// Visits the events of a part that are in `range`. `cut` stands for the part's lost beginning.
@@ -224,7 +221,7 @@ impl EventStore for StreamStore<'_> {
             return self.miss(StreamNeed::Memory(PageSource::Any));
         }
         if let Some(cached) = self.cached.filter(|cached| self.confirms(name, cached, need)) {
-            return self.miss(StreamNeed::Memory(PageSource::Confirmed(cached.arrivals.1)));
+            return self.miss(StreamNeed::Memory(PageSource::Confirmed(cached.last_arrival)));
         }
         match (need, self.catalog.session(name)) {
             (SessionNeed::Rank, None) if !self.catalog.is_complete() => self.miss(StreamNeed::Backfill),
@@ -232,7 +229,7 @@ impl EventStore for StreamStore<'_> {
                 session.map_or(Ok(()), |session| self.verify(session, session.rank(), self.until))?;
                 self.session(name)
             }
-            (SessionNeed::HighestPosition, _) if self.indexed(name).is_some() => self.session(name),
+            (SessionNeed::HighestPosition, _) if self.catalog.indexed(name).is_some() => self.session(name),
             (SessionNeed::HighestPosition | SessionNeed::Events(_), _) => {
                 Ok(self.exact_facts(name)?.map(|mut facts| {
                     let marks = facts.marks;
@@ -254,7 +251,7 @@ impl EventStore for StreamStore<'_> {
         visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
     ) -> StoreResult<()> {
         let floor = self.catalog.floor();
-        let mut lossy = self.catalog.ranked(after + 1..).filter(|(_, session)| session.arrivals().0 <= floor);
+        let mut lossy = self.catalog.ranked(after + 1..).filter(|(_, session)| session.known_since() <= floor);
         let _visited_all = lossy.all(|(_, session)| visit(session.name(), &session.facts(floor, None)));
         Ok(())
     }
@@ -286,6 +283,10 @@ impl EventStore for StreamStore<'_> {
                 let key = Key::new(next.map_or_else(highest, preceding), chunk.until);
                 chunk.events.first().map_or(key, |first| key.min(first.key.with_arrival(first.key.arrival() - 1)))
             });
+            let certain = chunk.certain_from.filter(|_| self.is_resume).map(|first| Key::new(Some(first), 0));
+            let range = if let KeyRange::After(key) = range { KeyRange::After(key.max(certain)) } else { range };
+            // The chunk may have been loaded before the session was divided here.
+            let until = later.get(index).map_or(until, |next| next.after.min(until));
             is_half_read.set(!visit_part(chunk, cut, (range, until), visit));
             // Passing the boundary lets the read continue without this part.
             let boundary = match range {
@@ -317,7 +318,8 @@ impl EventStore for StreamStore<'_> {
             Ok(window) => window,
             Err(until) => return self.miss(StreamNeed::Chunk(ChunkRequest { key, until })),
         };
-        if let Some(hole) = chunk.holes.last().filter(|hole| **hole > after) {
+        // The horizon already accounts for the losses that were found earlier.
+        if let Some(hole) = chunk.holes.last().filter(|hole| **hole > after.max(self.catalog.horizon().unattributed)) {
             visitor.loss(None, *hole);
         }
         is_half_read.set(true);
@@ -343,13 +345,15 @@ impl EventStore for StreamStore<'_> {
 
     fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
         if let Some(names) = selection.named(SUBJECTS_MAX) {
-            return Ok(names.iter().all(|name| self.indexed(name).is_some_and(CatalogSession::is_regular)));
+            return Ok(names.iter().all(|name| self.catalog.indexed(name).is_some_and(CatalogSession::is_regular)));
         }
         self.prepare_search(selection)?;
         let mut sessions = self.catalog.ranked(self.catalog.floor() + 1..);
-        // A walk would leave out the sessions that the catalog has dropped, which is worse than the wrong order.
-        Ok(self.catalog.has_unlisted()
-            || !sessions.any(|(_, session)| session.is_disordered() && is_wanted(session, selection)))
+        Ok(!sessions.any(|(_, session)| session.is_disordered() && is_wanted(session, selection)))
+    }
+
+    fn lists_all_sessions(&self) -> bool {
+        !self.catalog.has_unlisted()
     }
 
     fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
@@ -384,7 +388,10 @@ impl EventStore for StreamStore<'_> {
     }
 
     fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
-        let session = self.indexed(name).filter(|session| session.matches(selection) == GroupMatch::All);
+        let session = self
+            .catalog
+            .indexed(name)
+            .filter(|session| session.matches(selection.filter, &selection.times) == GroupMatch::All);
         let (Some(session), Some(until), all @ [_, later @ ..]) = (session, selection.until_of(name), self.parts(name))
         else {
             return Ok(None);
@@ -392,7 +399,7 @@ impl EventStore for StreamStore<'_> {
         let (last, [first, latest]) = (later.partition_point(|part| part.after < until), session.ends().clone());
         let is_trimmed = session.is_trimmed(self.catalog.floor());
         let needs_first = is_trimmed || first.is_empty();
-        let needs_last = session.arrivals().1 > until || latest.is_empty();
+        let needs_last = session.last_arrival() > until || latest.is_empty();
         let mut summary = MatchSummary { count: 0, first, latest };
         for (index, part) in all[..=last].iter().enumerate() {
             if !(index == 0 && needs_first || index == last && needs_last) {

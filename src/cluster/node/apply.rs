@@ -39,7 +39,7 @@ impl ClusterNode {
             self.cores.skip_to(first_arrival(self.view.base + stored.sequence));
         }
         (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
-        self.context.catalog().on_record(stored.sequence, is_repeat);
+        self.context.catalog().on_record(stored, is_repeat);
         self.commands.advance(stored.time_ms);
         self.context.metrics.cluster_records.increment();
         self.context.metrics.cluster_lag_records.set(stored.pending);

@@ -75,10 +75,9 @@ impl CoreDispatch {
     fn index<'a>(&self, events: impl IntoIterator<Item = Event<'a>>, arrival: u64) {
         let mut catalog = self.context.catalog();
         for (event, arrival) in events.into_iter().zip(arrival..) {
-            if !catalog.add(&event, arrival) {
-                self.context.link.disordered.store(arrival, Ordering::Release);
-            }
+            catalog.add(&event, arrival);
         }
+        self.context.link.disordered.store(catalog.disordered(), Ordering::Release);
     }
 
     /// Sends every owner the arrival number at which reading begins. A replay includes only events up to its owner's

@@ -1,4 +1,5 @@
-//! Paged reads of a session's buffer, with no loss between replay and live delivery (docs/protocol-activity.md §3).
+//! Reads a session's buffer. The relay itself scans it ([`ScanOrder`]). The paged reads below are released API for
+//! other programs.
 //!
 //! A reader first reads, by position, the events that arrived before it subscribed ([`ReplayCursor`]). It then reads
 //! later events by arrival ([`CatchUpCursor`]). The session is not copied. Cursors hold keys and arrival numbers rather

@@ -30,7 +30,7 @@ pub(crate) struct ClusterLink {
     pub is_available: AtomicBool,
     /// Whether the relay is connected and up to date.
     pub is_ready: AtomicBool,
-    /// The arrival number of the last event that was a duplicate or came out of order.
+    /// An arrival number after which every event is known to be new and in order.
     pub disordered: AtomicU64,
 }
 

@@ -38,7 +38,8 @@ pub(crate) struct CachedSession {
     pub(crate) marks: Marks,
     pub(crate) earliest: Option<Position>,
     /// The first and the last arrival number that `marks` certainly covers.
-    pub(crate) arrivals: (u64, u64),
+    pub(crate) known_since: u64,
+    pub(crate) last_arrival: u64,
     /// Whether memory can serve the read, unless it needs events from before those.
     pub(crate) needs_confirmation: bool,
 }

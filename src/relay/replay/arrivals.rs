@@ -13,7 +13,10 @@ use crate::relay::mail::walk::MergeStage;
 impl PageReader<'_> {
     /// Returns whether `cursor=start` must read session by session, because it sends each sorted by position.
     pub(super) fn needs_sorting(self, selection: &EventSelection<'_>, round: &ArrivalRound) -> StoreResult<bool> {
-        let is_needed = round.is_start && round.merge.stage == MergeStage::New && !self.store.is_in_order(selection)?;
+        let is_needed = round.is_start
+            && round.merge.stage == MergeStage::New
+            && self.can_walk(selection)
+            && !self.store.is_in_order(selection)?;
         if is_needed && self.role == StoreRole::Cache { Err(StoreMiss) } else { Ok(is_needed) }
     }
 

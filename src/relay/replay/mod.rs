@@ -128,6 +128,12 @@ impl PageReader<'_> {
         let selection = EventSelection { filter: writer.filter(), owners: &self.shared.owners, scope, times: ANY_TIME };
         match phase {
             ReplayPhase::Positions { asked, at } => self.read_positions(writer, &selection, asked, at, source),
+            ReplayPhase::Sessions(walk)
+                if walk.owners.iter().all(|own| own.walk.rank == 0) && !self.can_walk(&selection) =>
+            {
+                *phase = ReplayPhase::Arrivals(Box::default());
+                Ok(PhaseStep::Continue)
+            }
             ReplayPhase::Sessions(walk) => self.read_sessions(writer, selection, walk),
             ReplayPhase::Arrivals(round) => {
                 if self.needs_sorting(&selection, round)? {

@@ -95,11 +95,7 @@ impl PageRouter<'_> {
 
     /// Returns whether a buffer has an event at or below `from`, and no earlier event can sort after that one.
     fn reaches(self, buffer: &SessionBuffer, from: Position) -> bool {
-        let Some((low, high)) = buffer.earliest().zip(buffer.highest()) else { return false };
-        // A clustered relay that has just started cannot recognize a redelivered event, except by the jump after it.
-        let first = if low.epoch == high.epoch { low.seq } else { 1 };
-        let has_jump = from < high && high.seq.saturating_sub(first) >= buffer.len() as u64;
-        low <= from && !has_jump && buffer.first_arrival() > self.archive_disorder
+        buffer.earliest().is_some_and(|earliest| earliest <= from) && buffer.first_arrival() > self.archive_disorder
     }
 
     fn describe(self, name: &str, state: CacheState) -> Option<CachedSession> {
@@ -107,7 +103,8 @@ impl PageRouter<'_> {
         Some(CachedSession {
             marks: *buffer.marks(),
             earliest: buffer.earliest(),
-            arrivals: (facts_of(self.directory, &kept).known_since, buffer.last_arrival()),
+            known_since: facts_of(self.directory, &kept).known_since,
+            last_arrival: buffer.last_arrival(),
             needs_confirmation: state == CacheState::Unconfirmed,
         })
     }

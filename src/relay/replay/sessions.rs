@@ -76,6 +76,11 @@ impl PageReader<'_> {
         Ok(if owners.is_empty() { PhaseStep::Finished } else { PhaseStep::Continue })
     }
 
+    /// Returns whether a walk would find every wanted session. If not, they must be read in order of arrival.
+    pub(super) fn can_walk(self, selection: &EventSelection<'_>) -> bool {
+        self.store.lists_all_sessions() || selection.named(LOOKED_UP_SESSIONS_MAX).is_some()
+    }
+
     fn next_session(self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
         let Some(names) = selection.named(LOOKED_UP_SESSIONS_MAX) else {
             return self.store.next_oldest(walk, selection);

@@ -220,6 +220,11 @@ pub(crate) trait EventStore {
     /// Returns true only if each wanted session's events arrived in the order of their positions.
     fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool>;
 
+    /// Returns false if the store has events of sessions that it can find only by name or by arrival.
+    fn lists_all_sessions(&self) -> bool {
+        true
+    }
+
     /// Continues a walk over the sessions that may have a wanted event, the least recently written first. The walk
     /// yields each of them exactly once, even if it is written meanwhile.
     fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep>;

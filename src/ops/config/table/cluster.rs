@@ -106,8 +106,8 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "cluster-cold-bytes",
         heading: CLUSTER,
-        help: "Memory for old events that the relay loads from NATS when a consumer resumes. One session may use \
-               a third of this memory",
+        help: "Memory for the index of the sessions in NATS, which may use a third, and for old events that the relay \
+               loads from NATS",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory { field: |limits| &mut limits.cluster_cold_bytes_max, min: |_, _| 3 << 20, why: "" },
