@@ -124,7 +124,9 @@ impl RoundVisitor<'_, '_> {
     fn report(&mut self, session: Option<(&str, &SessionFacts)>, arrival: u64) {
         if self.writer.notices() == GapNotices::ForCursor {
             if arrival > self.round.reported {
-                self.round.reported = arrival.max(self.until).max(self.reader.newest);
+                // One notice covers all that the store has lost so far.
+                let removed = self.reader.store.horizon().removed;
+                self.round.reported = arrival.max(removed).max(self.until).max(self.reader.newest);
                 self.writer.notice(None);
             }
             return;
