@@ -22,16 +22,14 @@ fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
     let directory = scratch("history");
     let mut relay = start(&directory, 3, &[]);
     let (cursor, mut others) = (cursor_now(&relay), six_sessions(0..5));
-    relay.publish(&[(0..20).map(leaked).collect(), others.clone()].concat());
+    let erased: Vec<String> = (0..20).map(leaked).collect();
+    relay.publish(&[erased.clone(), others.clone()].concat());
     assert!(is_in_files(&directory, SECRET));
     assert_eq!(erase(&relay, SESSION).json(), json!({"session": SESSION, "erased": true}));
     assert!(!is_in_files(&directory, SECRET) && !is_in_files(&directory, "leaky"));
     assert_eq!((relay.count("sessions"), relay.metric("sessions_erased", "")), (6, 1));
     assert_eq!(relay.metric("history_events_removed", "erasure"), 20);
-    assert_eq!(
-        relay.metric("history_removed_bytes", "erasure"),
-        (0..20).map(|seq| leaked(seq).len() as u64).sum::<u64>()
-    );
+    assert_eq!(relay.metric("history_removed_bytes", "erasure"), erased.concat().len() as u64);
     wait_until("the removal is logged", || relay.stderr().contains("because their session was erased"));
     assert_eq!(erase(&relay, SESSION).json()["erased"], false);
     others.push(event(SESSION, 0).build());
