@@ -42,6 +42,9 @@ NETWORK_ERRORS = (OSError, HTTPException)
 # Tasks for the main thread. None makes it stop, and a string is a fatal error.
 inbox: SimpleQueue[Event | str | None] = SimpleQueue()
 stopping = threading.Event()
+has_connected = threading.Event()
+# The sequences of the tasks that are running or in the inbox.
+held: list[int] = []
 
 
 class LeaseLost(Exception):
@@ -160,8 +163,11 @@ def work(task: Event) -> bool:
 
 def listen() -> None:
     """Receive tasks until the stream ends or three heartbeats are missing."""
-    request = Request(f"{URL}&worker_id={WORKER_ID}", headers=HEADERS)
-    with urlopen(request, timeout=45) as stream:
+    url = f"{URL}&worker_id={WORKER_ID}"
+    if has_connected.is_set():  # Tell the relay that this process has not restarted.
+        url += "&resume=" + ",".join(map(str, held.copy()))
+    with urlopen(Request(url, headers=HEADERS), timeout=45) as stream:
+        has_connected.set()
         post(envelope("subscription.requested", SUBSCRIPTION))  # Safe to repeat.
         for line in stream:
             if not (line.startswith(b"data: ") and line.endswith(b"\n")):
@@ -171,6 +177,7 @@ def listen() -> None:
                 if event["payload"]["filter"] == SUBSCRIPTION:
                     raise ConnectionError(event["payload"]["error"]["message"])
             elif "attempt" in event["delivery"]:
+                held.append(event["delivery"]["sequence"])
                 inbox.put(event)
 
 
@@ -201,6 +208,7 @@ def main() -> None:
         # After a broken connection, the relay may resend the task that was running.
         if task["delivery"]["cursor"] != finished and work(task):
             finished = task["delivery"]["cursor"]
+        held.remove(task["delivery"]["sequence"])
     with suppress(*NETWORK_ERRORS):
         send()  # Tasks that were not started go to other workers and use no attempt.
 

@@ -20,6 +20,7 @@ use crate::wire::url::Target;
 use super::admin::lists::AdminList;
 use super::error;
 use super::mail::SessionName;
+use super::mail::notice::StreamOptions;
 
 pub use released::SessionEndpoint;
 
@@ -84,6 +85,22 @@ pub(super) fn name_in(target: Target<'_>, parameter: &'static str) -> Result<Opt
             format!("{parameter}: must be 1 to {NAME_BYTES_MAX} bytes of UTF-8 without control characters"),
         )),
     }
+}
+
+/// Returns a stream's options, or a 400 response if one is invalid.
+pub(super) fn stream_options(target: Target<'_>) -> Result<StreamOptions, Response> {
+    let worker = name_in(target, "worker_id")?;
+    let resumed = target.first("resume").filter(|_| worker.is_some()).map(|list| {
+        let sequences = list.ok().and_then(|list| sorted_sequences(&list));
+        sequences.ok_or_else(|| error::refusal(400, "resume: must list sequences separated by commas"))
+    });
+    Ok(StreamOptions { worker, resumed: resumed.transpose()? })
+}
+
+fn sorted_sequences(list: &str) -> Option<Vec<u64>> {
+    let mut sequences: Vec<_> = list.split_terminator(',').map(|one| one.parse().ok()).collect::<Option<_>>()?;
+    sequences.sort_unstable();
+    Some(sequences)
 }
 
 /// Returns the tenant that a request with a scoped token is confined to, or `None` if it may use all tenants.

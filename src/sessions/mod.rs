@@ -54,7 +54,7 @@ use admin::lists::{AdminList, ListAsk};
 use endpoints::{SessionEndpoint, SessionRoute};
 use event::EventReader;
 use intake::{Overflow, PostIntake};
-use mail::notice::SessionNotice;
+use mail::notice::{SessionNotice, StreamOptions};
 use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail};
 use owner::SessionOwner;
 use owner::ledger::CommitWaiter;
@@ -116,7 +116,7 @@ impl Sessions {
     /// Handles a notice that has reached the front of the owner's or the clients' queue.
     fn on_notice(&mut self, _out: &mut dyn Outbox, from: CoreId, notice: SessionNotice) {
         match notice {
-            SessionNotice::Named { conn, name } => self.owner.name_worker(from, conn, name),
+            SessionNotice::Options { conn, options } => self.owner.note_options(from, conn, options),
             SessionNotice::Dismissed { conn, session } => self.owner.note_dismissed(from, conn, session),
         }
     }
@@ -257,12 +257,12 @@ impl Sessions {
     ) -> Result<Verdict, Response> {
         let session = endpoints::session_within(request.target, tenant)?;
         let heartbeat = endpoints::heartbeat_of(request.target)?;
-        let worker = endpoints::name_in(request.target, "worker_id")?;
+        let options = endpoints::stream_options(request.target)?;
         self.streams.ask(conn, StreamFraming::of(request.head.version));
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
-        if let Some(name) = worker {
-            send(out, to, SessionNotice::Named { conn, name }.into());
+        if options != StreamOptions::default() {
+            send(out, to, SessionNotice::Options { conn, options }.into());
         }
         let attach = Attach { conn, session, heartbeat, last_event_id };
         send(out, to, SessionMail::Attach(Box::new(attach)));

@@ -92,7 +92,7 @@ pub(crate) fn recover_at<E>(
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
         let Some(session) = cores[core].owner.desk().book.get_mut(of) else { continue };
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
-        session.deliveries.restore_worker_failures(key, row.worker_failures);
+        session.deliveries.restore_suspect(key);
     }
     for row in state.recent {
         // The wall clock may have been set back since the row was written.

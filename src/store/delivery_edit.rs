@@ -70,7 +70,7 @@ pub(crate) struct ReleaseRow {
     pub(crate) session: u64,
     pub(crate) sequence: u64,
     pub(crate) subscription: u32,
-    /// How many workers have failed while they held it.
+    /// Above 0 if a worker has failed while it held it.
     pub(crate) worker_failures: u8,
 }
 

@@ -172,3 +172,18 @@ fn a_result_or_an_error_that_is_too_large_fails_its_task_and_frees_the_worker() 
         assert!(letters["records"][index]["last_error"]["message"].as_str().unwrap().contains(text), "{letters}");
     }
 }
+
+#[test]
+fn a_worker_that_rejects_every_task_makes_no_dead_letter() {
+    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    (0..4).for_each(|_| fleet.add_worker());
+    fleet.server.submit(&["long"; 4].map(job));
+    wait_until("the healthy workers are busy", || fleet.runs().len() == 4);
+    fleet.add_variant("broken");
+    let short = || with(task_with(json!({"backoff_ms": 0})), "payload", json!({"do": "short"}));
+    fleet.server.submit(&[(); 96].map(|()| short()));
+    wait_until("the broken worker has had every task", || fleet.runs().iter().filter(|run| run.1 == 1).count() == 100);
+    fleet.finish_long_tasks();
+    wait_until("all tasks end", || fleet.server.stat("pending") == 0);
+    assert_eq!((fleet.server.stat("acknowledged"), fleet.server.stat("deadLettered")), (100, 0));
+}

@@ -22,6 +22,8 @@ def handle(task):
     name = task["payload"]["do"]
     with open("runs", "a") as runs:
         runs.write(f"{name} {task['delivery']['attempt']} {os.getpid()}\n")
+    if "broken" in sys.argv:
+        raise OSError("the disk is full")
     if name == "poison":
         os._exit(9)
     if name.startswith("result"):
@@ -35,12 +37,14 @@ def handle(task):
             worker.check_lease(task)
         time.sleep(0.01)
 
-def send(*events, send=worker.send):
+def send(*events, send=getattr(worker, "send", None)):
     outcome = send(*events)
     with open("renewals", "a") as renewals:
         renewals.writelines(event["causation_id"] + "\n" for event in events if event["type"] == "task.progress")
     return outcome
 
+if "wider" in sys.argv:
+    worker.SUBSCRIPTION["types"] = ["task.submitted", "tool.call.requested"]
 worker.handle, worker.send = handle, send
 worker.main()
 "#;
@@ -115,7 +119,12 @@ impl Fleet {
     }
 
     pub fn add_worker(&mut self) {
-        self.spawn(&["-c", DRIVER, &self.examples.clone()]);
+        self.add_variant("plain");
+    }
+
+    /// Adds a worker. A `broken` one rejects every task, and a `wider` one also subscribes to tool calls.
+    pub fn add_variant(&mut self, variant: &str) {
+        self.spawn(&["-c", DRIVER, &self.examples.clone(), variant]);
     }
 
     /// Returns each run so far as its task, attempt and process id.

@@ -167,7 +167,7 @@ fn a_poison_task_dies_alone_without_prefetch() {
     let innocent = [(); 15].map(|()| task_with(json!({"max_attempts": 1})));
     server.submit(&[from_ref(&poison), &innocent].concat());
     expect_attempt(&mut stream, &poison, 1);
-    stream.expect_tasks(&innocent);
+    expect_no_task(&server, &mut stream);
     // A stream that attached before the relay noticed the failure would rightly get another task first.
     let crash_and_restart = |stream: Stream| {
         drop(stream);

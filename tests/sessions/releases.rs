@@ -7,13 +7,17 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, ack, event, task, tracked, with};
-use crate::fleet::Fleet;
+use crate::fleet::{Fleet, job};
 use crate::support::postgres::{Postgres, url};
 use crate::support::{scratch, skip, wait_until};
 
 /// Each released commit, with its manual page for sessions and whether it has an example worker.
-const RELEASES: [(&str, &str, bool); 3] =
-    [("0d44905", "README.md", false), ("ae8b413", "docs/sessions.md", true), ("282b774", "docs/sessions.md", true)];
+const RELEASES: [(&str, &str, bool); 4] = [
+    ("0d44905", "README.md", false),
+    ("ae8b413", "docs/sessions.md", true),
+    ("282b774", "docs/sessions.md", true),
+    ("5752bb7", "docs/sessions.md", true),
+];
 
 /// Returns a file as it was in a commit.
 fn released(commit: &str, path: &str) -> Option<String> {
@@ -166,6 +170,33 @@ fn the_worker_and_producer_of_each_release_run_every_task_once() {
         commits.iter().for_each(|&commit| _ = scope.spawn(move || check_workers(&[commit, commit])));
         scope.spawn(|| check_workers(&commits));
     });
+}
+
+#[test]
+fn released_workers_that_do_not_resume_run_a_long_task_once_through_three_cuts() {
+    for commit in ["282b774", "5752bb7"] {
+        let Some((mut fleet, worker)) = Fleet::start(&[]).zip(released(commit, "docs/examples/worker.py")) else {
+            return;
+        };
+        fs::write(fleet.server.directory().join("worker.py"), worker).unwrap();
+        fleet.examples = fleet.server.directory().display().to_string();
+        (0..2).for_each(|_| fleet.add_worker());
+        let tasks = [job(if commit == "282b774" { "long" } else { "checked" })];
+        fleet.server.submit(&tasks);
+        wait_until("the task starts", || fleet.runs().len() == 1);
+        for _ in 0..3 {
+            fleet.cut_connections();
+            wait_until("the streams end", || fleet.streams() == 0);
+            fleet.restore_connections();
+            wait_until("the workers reconnect", || fleet.streams() == 2);
+        }
+        if commit == "5752bb7" {
+            // This worker would abandon the task if it were told that its lease is lost.
+            fleet.await_renewals(&tasks[0]);
+        }
+        fleet.finish_long_tasks();
+        fleet.expect_each_once(&tasks);
+    }
 }
 
 fn queue(max_in_flight: u32) -> Value {

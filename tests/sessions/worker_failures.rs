@@ -5,7 +5,7 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, ack, event, on_cores, task, task_with, tracked, with};
+use crate::client::{Server, Stream, ack, event, nack, on_cores, task, task_with, tracked, with};
 use crate::leases::{expect_attempt, expect_no_task, named, pending, prefetch, queue, shared};
 use crate::support::wait_until;
 
@@ -18,7 +18,7 @@ fn exit(server: &Server, stream: Stream) {
 
 #[test]
 fn workers_that_do_one_task_and_exit_turn_no_other_into_a_dead_letter() {
-    for filter in [shared(), prefetch(1)] {
+    for filter in [shared(), prefetch(1), prefetch(4)] {
         let server = Server::plain();
         server.enrol("s", filter);
         let tasks = [(); 10].map(|()| task_with(json!({"max_attempts": 1})));
@@ -26,12 +26,11 @@ fn workers_that_do_one_task_and_exit_turn_no_other_into_a_dead_letter() {
         for task in &tasks {
             let mut stream = Stream::open(&server, "s");
             expect_attempt(&mut stream, task, 1);
-            // The worker exits without waiting for the ack's commit, because after 3 s it would count as idle.
+            // The worker exits without waiting for the ack's commit, because after 3 s it would get the next task.
             let done = server.stat("acknowledged") + 1;
             std::thread::scope(|scope| {
                 scope.spawn(|| server.accept("s", &[ack(task)]));
                 wait_until("the relay has the ack", || server.stat("acknowledged") == done);
-                // The relay has sent the next task by now, and the worker leaves it unread.
                 exit(&server, stream);
             });
         }
@@ -40,21 +39,86 @@ fn workers_that_do_one_task_and_exit_turn_no_other_into_a_dead_letter() {
 }
 
 #[test]
-fn a_last_attempt_goes_to_an_idle_worker_and_is_used_if_that_fails() {
-    let (server, mut first) = queue(prefetch(1));
-    let [good, other, poison] = [(); 3].map(|()| task_with(json!({"max_attempts": 1})));
-    let mut second = Stream::join(&server, "s");
-    server.submit(&[good.clone(), other.clone(), poison.clone()]);
-    expect_attempt(&mut first, &good, 1);
-    expect_attempt(&mut second, &other, 1);
-    server.accept("s", &[ack(&good)]);
-    expect_attempt(&mut first, &poison, 1);
-    drop(first);
-    server.accept("s", &[ack(&other)]);
-    // The first worker may just have exited after its task, so that attempt does not count.
-    expect_attempt(&mut second, &poison, 1);
-    drop(second);
+fn a_crash_during_a_workers_second_task_uses_its_only_attempt() {
+    let (server, mut worker) = queue(prefetch(1));
+    let tasks = [(); 2].map(|()| task_with(json!({"max_attempts": 1})));
+    server.submit(&tasks);
+    expect_attempt(&mut worker, &tasks[0], 1);
+    server.accept("s", &[ack(&tasks[0])]);
+    expect_attempt(&mut worker, &tasks[1], 1);
+    let mut other = Stream::join(&server, "s");
+    drop(worker);
     wait_until("the task becomes a dead letter", || server.stat("deadLettered") == 1);
+    expect_no_task(&server, &mut other);
+}
+
+#[test]
+fn killed_workers_hold_back_no_new_task_of_any_queue() {
+    for (limit, killed, max_attempts) in [(8, 1, 3), (8, 1, 2), (1, 20, 2)] {
+        let server = Server::plain();
+        server.enrol("s", prefetch(limit));
+        server.enrol("s", with(prefetch(limit), "types", "tool.call.requested"));
+        let mut workers: Vec<_> = (0..killed + 3).map(|_| Stream::join_or_first(&server, "s")).collect();
+        let count = workers.len() * limit.div_ceil(3) as usize;
+        server.submit(&(0..count).map(|_| task_with(json!({"max_attempts": max_attempts}))).collect::<Vec<_>>());
+        wait_until("all tasks run", || pending(&server, "attempts") == vec![1; count]);
+        workers.truncate(3);
+        wait_until("the streams end", || server.metric("connections", "kind=\"sse\"") == 3);
+        if limit == 1 {
+            workers.extend((0..killed + 10).map(|_| Stream::join(&server, "s")));
+        }
+        (0..5).for_each(|_| server.submit(&[task(), event("tool.call.requested", json!({}))]));
+        server.open("s");
+        assert_eq!(pending(&server, "attempts")[count..], [1; 10]);
+        wait_until("the retries run too", || !pending(&server, "next_retry_at").contains(&Value::Null));
+    }
+}
+
+#[test]
+fn a_worker_that_restarts_under_its_name_goes_on_at_once() {
+    for old_stream_stays_open in [false, true] {
+        let server = Server::start(|options| _ = options.env("AEP_SESSION_RECONNECT_TIME", 600));
+        server.enrol("s", with(prefetch(1), "ack_timeout_ms", 600_000));
+        let tasks = [task_with(json!({"max_attempts": 2})), task()];
+        server.submit(&tasks);
+        let mut open = Vec::new();
+        for (task, attempt) in [(0, 1), (0, 2), (1, 1)] {
+            let mut pod = named(&server, "pod");
+            expect_attempt(&mut pod, &tasks[task], attempt);
+            expect_no_task(&server, &mut pod);
+            open.extend(old_stream_stays_open.then_some(pod));
+        }
+    }
+}
+
+#[test]
+fn a_resuming_worker_gets_only_the_tasks_that_it_lacks_and_uses_no_attempt() {
+    let server = Server::plain();
+    server.enrol("s", with(prefetch(2), "ack_timeout_ms", 600_000));
+    let tasks = [task(), task()];
+    server.submit(&tasks);
+    let mut first = named(&server, "w");
+    let held = expect_attempt(&mut first, &tasks[0], 1)["delivery"]["sequence"].to_string();
+    let mut second = Stream::with(&server, &[("session_id", "s"), ("worker_id", "w"), ("resume", &held)], &[]);
+    expect_attempt(&mut second, &tasks[1], 1);
+    expect_no_task(&server, &mut second);
+    for query in ["worker_id=w&resume=x", "worker_id=w&resume=1,,2"] {
+        crate::client::refused(&server.get(&format!("/aep/events?session_id=s&{query}")), 400, "protocol_error");
+    }
+}
+
+#[test]
+fn a_lone_worker_that_lets_a_task_time_out_gets_the_next() {
+    for max_attempts in [1, 3] {
+        let server = Server::plain();
+        server.enrol("s", prefetch(1));
+        let mut worker = named(&server, "lone");
+        server.submit(&[task_with(json!({"ack_timeout_ms": 10, "backoff_ms": 0, "max_attempts": max_attempts}))]);
+        worker.skip_to("event.dead_lettered");
+        let next = task_with(json!({"max_attempts": max_attempts}));
+        server.submit(from_ref(&next));
+        expect_attempt(&mut worker, &next, 1);
+    }
 }
 
 #[test]
@@ -63,46 +127,35 @@ fn a_busy_second_queue_does_not_starve_a_last_attempt() {
         let server = Server::plain();
         server.enrol("s", submitted(prefetch(limit)));
         server.enrol("s", with(prefetch(limit), "types", "tool.call.requested"));
-        let mut failing = Stream::open(&server, "s");
+        let calls: Vec<_> = (0..limit + 6).map(|_| event("tool.call.requested", json!({}))).collect();
+        let (earlier, later) = calls.split_at(limit as usize + 2);
+        let mut busy = Stream::open(&server, "s");
+        server.submit(earlier);
+        // After two answers, the worker is known not to exit after one task.
+        (0..2).for_each(|_| server.accept("s", &[ack(&busy.skip_to("tool.call.requested"))]));
+        let mut failing = Stream::join(&server, "s");
         let suspect = task_with(json!({"max_attempts": 2}));
         server.submit(from_ref(&suspect));
         expect_attempt(&mut failing, &suspect, 1);
-        let mut calls: Vec<_> = (0..2 * limit).map(|_| event("tool.call.requested", json!({}))).collect();
-        let mut busy = Stream::join(&server, "s");
-        server.submit(&calls);
-        busy.skip_to("tool.call.requested");
         drop(failing);
-        wait_until("the task is taken back", || pending(&server, "next_retry_at")[0].is_null());
-        // The worker finishes its calls one at a time. A further call would keep it from ever being idle.
-        let is_held = |call: &Value| {
-            let records = server.get("/aep/api/pending").json()["records"].clone();
-            records
-                .as_array()
-                .unwrap()
-                .iter()
-                .any(|one| one["event_id"] == call["id"] && !one["next_retry_at"].is_null())
-        };
-        let held: Vec<_> = calls.extract_if(.., |call| is_held(call)).collect();
-        assert_eq!(held.len(), limit as usize);
-        held.iter().for_each(|call| server.accept("s", &[ack(call)]));
+        wait_until("the task is taken back", || pending(&server, "next_retry_at").contains(&Value::Null));
+        server.submit(later);
+        server.accept("s", &[ack(&earlier[2])]);
         expect_attempt(&mut busy, &suspect, 2);
         server.accept("s", &[ack(&suspect)]);
-        calls.iter().for_each(|call| assert_eq!(busy.skip_to("tool.call.requested")["id"], call["id"]));
+        assert_eq!(busy.skip_to("tool.call.requested")["id"], later[0]["id"]);
     }
 }
 
 #[test]
-fn a_restarted_worker_gets_only_the_suspect_singly() {
+fn a_crash_uses_an_attempt_of_every_held_task_and_all_are_resent_at_once() {
     let (server, mut stream) = queue(shared());
     let tasks: Vec<_> = (0..300).map(|_| task()).collect();
     server.submit(&tasks);
     stream.expect_tasks(&tasks);
     exit(&server, stream);
     let mut stream = Stream::open(&server, "s");
-    expect_attempt(&mut stream, &tasks[0], 2);
-    expect_no_task(&server, &mut stream);
-    server.accept("s", &[ack(&tasks[0])]);
-    tasks[1..].iter().for_each(|task| _ = expect_attempt(&mut stream, task, 1));
+    tasks.iter().for_each(|task| _ = expect_attempt(&mut stream, task, 2));
 }
 
 #[test]
@@ -130,7 +183,7 @@ fn a_poison_task_among_parallel_ones_is_found() {
         server.accept("s", &[ack(&task())]);
         crashes += 1;
     }
-    assert!(crashes <= 8, "{crashes} crashes");
+    assert!(crashes == 3, "{crashes} crashes");
     let letters = server.get("/aep/api/dlq").json();
     assert_eq!((&letters["deadLettered"], &letters["records"][0]["original_event_id"]), (&json!(1), &poison["id"]));
 }
@@ -197,17 +250,20 @@ fn a_frozen_worker_gets_nothing_more_until_it_shows_life() {
 }
 
 #[test]
-fn tasks_that_wait_behind_a_frozen_workers_first_use_no_attempt() {
+fn a_frozen_worker_gets_no_last_attempts_even_if_it_is_alone() {
     let server = Server::plain();
     server.enrol("s", prefetch(3));
     let mut frozen = named(&server, "frozen");
-    let tasks = [(); 3].map(|()| task_with(json!({"ack_timeout_ms": 300, "max_attempts": 1})));
+    let tasks = [(); 3].map(|()| task_with(json!({"ack_timeout_ms": 300, "max_attempts": 2})));
     server.submit(&tasks);
     frozen.expect_tasks(&tasks);
-    wait_until("all leases run out", || pending(&server, "next_retry_at") == [Value::Null, Value::Null]);
+    wait_until("all leases run out", || pending(&server, "next_retry_at") == [const { Value::Null }; 3]);
     expect_no_task(&server, &mut frozen);
     let mut healthy = named(&server, "healthy");
-    tasks[1..].iter().for_each(|task| _ = expect_attempt(&mut healthy, task, 1));
+    for task in &tasks {
+        expect_attempt(&mut healthy, task, 2);
+        server.accept("s", &[ack(task)]);
+    }
 }
 
 #[test]
@@ -250,7 +306,7 @@ fn progress_on_a_lost_lease_is_reported() {
     assert!(!is_lost("s", json!({})) && !is_lost("s", json!({"worker_id": "first", "attempt": 1})));
 
     let mut second = named(&server, "second");
-    server.accept("s", &[crate::client::nack(&sent, true)]);
+    server.accept("s", &[nack(&sent, true)]);
     expect_attempt(&mut second, &sent, 2);
     assert!(is_lost("s", json!({"attempt": 1})) && is_lost("s", json!({"worker_id": "first"})));
     assert!(!is_lost("s", json!({"worker_id": "second", "attempt": 2})));

@@ -5,11 +5,19 @@ use std::sync::Arc;
 use super::SessionRef;
 use crate::engine::service::{ConnId, SendLane};
 
+/// The query parameters of a stream that the released [`Attach`](super::Attach) has no fields for.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct StreamOptions {
+    pub(crate) worker: Option<Arc<str>>,
+    /// The sorted sequences of the tasks that a reconnecting worker still holds.
+    pub(crate) resumed: Option<Vec<u64>>,
+}
+
 /// A message between cores. `into()` makes it a `SessionMail`, which is sent and queued in order with all others.
 #[derive(Debug)]
 pub(in crate::sessions) enum SessionNotice {
-    /// Core → owner: a stream's `worker_id`. Precedes `SessionMail::Attach`.
-    Named { conn: ConnId, name: Arc<str> },
+    /// Core → owner: a stream's options. Precedes `SessionMail::Attach`.
+    Options { conn: ConnId, options: StreamOptions },
     /// Core → owner: the relay itself is closing a stream. Precedes `SessionMail::Detach`.
     Dismissed { conn: ConnId, session: SessionRef },
 }
@@ -19,14 +27,16 @@ impl SessionNotice {
     /// clients' queue.
     pub(in crate::sessions) const fn lane(&self) -> SendLane {
         match self {
-            Self::Named { .. } | Self::Dismissed { .. } => SendLane::IngestReserved,
+            Self::Options { .. } | Self::Dismissed { .. } => SendLane::IngestReserved,
         }
     }
 
     /// Returns the bytes that count against queue limits.
     pub(super) fn weight(&self) -> usize {
         let payload = match self {
-            Self::Named { name, .. } => name.len(),
+            Self::Options { options, .. } => {
+                options.worker.as_deref().map_or(0, str::len) + options.resumed.as_deref().map_or(0, size_of_val)
+            }
             Self::Dismissed { .. } => 0,
         };
         size_of::<Self>() + payload

@@ -23,7 +23,7 @@ pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: A
     if settled.is_empty() && live::begin_answered(session, target, at) {
         settled = session.deliveries.settle(target);
     }
-    session.deliveries.note_late_answer(target, settled.is_empty());
+    session.deliveries.note_late_answer(target, settled.is_empty(), at.now);
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
         desk.spent += desk.ledger.waiting() / ENTRIES_PER_DELIVERY;
@@ -53,6 +53,7 @@ pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: A
     desk.spent += settled.len();
     for (key, before) in settled {
         session.deliveries.note_answer(&before, at.now);
+        session.deliveries.note_outcome(&before, false, at.now);
         rows::settled(session, key).for_each(|edit| desk.ledger.post(edit, None));
         desk.ledger.wait(LedgerEntry::Settled(of, key, before));
         desk.metrics.session_acknowledged.increment();
@@ -72,10 +73,10 @@ pub(super) fn renew(desk: &mut Desk, at: Moment, of: SessionRef, progress: &Sess
     let renewal = session.deliveries.renew(report, at.now);
     desk.spent += renewal.examined;
     if let Some(worker) = worker.flatten() {
-        session.deliveries.end_silence(worker);
+        session.deliveries.note_life(worker, at.now);
     } else if worker.is_none() && !renewal.is_held {
         for event_id in causation_id.into_iter().chain(task_id) {
-            session.deliveries.note_late_answer(AnswerTarget { event_id, sequence: None, attempt: None }, true);
+            session.deliveries.note_late_answer(AnswerTarget { event_id, sequence: None, attempt: None }, true, at.now);
         }
     }
     // In a session that takes no tasks, progress is an ordinary event.
@@ -104,9 +105,10 @@ pub(super) fn reject(desk: &mut Desk, at: Moment, of: SessionRef, target: Answer
     let Some(session) = desk.book.get_mut(of) else { return };
     live::begin_answered(session, target, at);
     let refused = session.deliveries.refuse(target, nack, at.now);
-    session.deliveries.note_late_answer(target, refused.is_empty());
+    session.deliveries.note_late_answer(target, refused.is_empty(), at.now);
     for (key, before) in refused {
         session.deliveries.note_answer(&before, at.now);
+        session.deliveries.note_outcome(&before, nack.retryable, at.now);
         let (session, sequence, subscription) = (session.incarnation, key.sequence, key.subscription);
         let attempts = before.attempts();
         let at_ms = before.last_attempt_ms().unwrap_or(milliseconds(at.time));

@@ -19,6 +19,7 @@ use crate::sessions::announce;
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::event::DeliveryStamp;
 use crate::sessions::mail::{SessionRef, StreamOrder};
+use crate::sessions::pending::workers::WorkerId;
 use crate::sessions::pending::{DueDelivery, GivenUp, Pending, PendingKey};
 
 /// The delay before dead letters are tried again while the store rejects writes.
@@ -40,7 +41,7 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
         }
         let is_extended = session.deliveries.extend_timeout(key);
         if !is_extended {
-            workers::note_overdue(session, at, key);
+            session.deliveries.note_overdue(key, at.now);
         }
         if is_extended || session.deliveries.end_lease(key, at.now) || defer(session, at, key) {
             timers += 1;
@@ -80,7 +81,7 @@ fn retry_or_dead_letter(desk: &mut Desk, at: Moment, of: SessionRef, logged: &Lo
     let Some(session) = desk.book.get_mut(of) else { return };
     match session.deliveries.take_due(at.now) {
         None => {}
-        Some(DueDelivery::Attempt(key)) => send(desk, at, of, key, logged),
+        Some(DueDelivery::Attempt(key)) => send(desk, at, of, key, logged, None),
         Some(DueDelivery::DeadLetter(key, pending, _)) if !desk.ledger.admits() => {
             session.deliveries.track(key, pending);
             session.held_until = at.now.after(HELD_TIME);
@@ -100,24 +101,18 @@ fn fault(why: GivenUp, pending: &Pending) -> Vec<u8> {
     }
 }
 
-/// Sends an attempt to all live streams, or to one if the subscription is shared. `event.redelivered` precedes an
-/// event that was sent before.
-pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, logged: &LoggedEvent) {
+/// Sends an attempt to all live streams, or `to` one worker. `event.redelivered` precedes an event sent before.
+pub(super) fn send(
+    desk: &mut Desk,
+    at: Moment,
+    of: SessionRef,
+    key: PendingKey,
+    logged: &LoggedEvent,
+    to: Option<WorkerId>,
+) {
     let at_ms = milliseconds(at.time);
     let Some(session) = desk.book.get_mut(of) else { return };
     let before = session.deliveries.get(key).map_or(0, Pending::attempts);
-    let mut picked = None;
-    let queues = session.deliveries.queues();
-    if queues.options(key.subscription).is_some_and(|options| options.is_shared) {
-        // A retry avoids the worker that failed.
-        let failed = session.deliveries.get(key).and_then(Pending::worker);
-        let cost = |worker| (Some(worker) == failed, queues.load(worker));
-        let room_at = session.deliveries.room_at(key, session.has_responsive_worker());
-        picked = session.viewers.pick(|worker| room_at(worker).is_some_and(|from| from.is_due(at.now)), cost);
-        if picked.is_none() {
-            return;
-        }
-    }
     let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, &logged.event, at) else { return };
     let Some(subscription) = session.subscriptions.get(&key.subscription) else { return };
     let PendingKey { sequence, subscription: number } = key;
@@ -141,8 +136,8 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
     session.last_shown = session.last_shown.max(sequence);
     let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG, None));
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
-    if let Some((stream, worker)) = picked {
-        session.deliveries.assign(key, worker, at.now);
+    if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.stream_of(worker))) {
+        session.deliveries.assign(key, worker, is_named, at.now);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|viewer| viewer.name.clone()) {
             desk.ledger.write_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
                 session: session.incarnation,

@@ -45,8 +45,9 @@ use crate::protocol::moment::Moment;
 use crate::store::{StoreAnswer, StoreHandle};
 
 use super::admin::questions::AdminPart;
+use super::mail::notice::StreamOptions;
 use super::mail::{Attach, Attached, Outbound, PostRefusal, SessionMail, SessionRef};
-use super::pending::workers::Departure;
+use super::pending::fleet::Departure;
 use super::shared::SessionsShared;
 use attempts::budget::TimerBudget;
 use attempts::{HELD_TIME, dispatch, workers};
@@ -74,8 +75,8 @@ pub struct SessionOwner {
     endings: VecDeque<SessionEnding>,
     /// Streams whose next page waits for the store, by session.
     stalled: HashMap<SessionRef, Vec<LogReader>>,
-    /// The `worker_id` of each stream whose request to attach is still queued.
-    worker_names: HashMap<(CoreId, ConnId), Arc<str>>,
+    /// The options of each stream whose request to attach is still queued.
+    stream_options: HashMap<(CoreId, ConnId), StreamOptions>,
     replays: Vec<LogReplay>,
     /// The batch that the message at the head of the queue is delivering.
     fanout: Option<BatchFanout>,
@@ -104,7 +105,7 @@ impl SessionOwner {
             desk: Desk::new(core, shared, store),
             endings: VecDeque::new(),
             stalled: HashMap::new(),
-            worker_names: HashMap::new(),
+            stream_options: HashMap::new(),
             replays: Vec::new(),
             fanout: None,
             timers: TimerBudget::default(),
@@ -169,9 +170,9 @@ impl SessionOwner {
         std::mem::take(&mut self.deletion_results)
     }
 
-    /// Records the name of a stream whose request to attach follows.
-    pub(super) fn name_worker(&mut self, core: CoreId, conn: ConnId, name: Arc<str>) {
-        self.worker_names.insert((core, conn), name);
+    /// Records the options of a stream whose request to attach follows.
+    pub(super) fn note_options(&mut self, core: CoreId, conn: ConnId, options: StreamOptions) {
+        self.stream_options.insert((core, conn), options);
     }
 
     /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
@@ -220,7 +221,7 @@ impl SessionOwner {
     /// Attaches a stream, opening the session if necessary, and sends its first page.
     fn attach(&mut self, at: Moment, sent: &mut Outbound, core: CoreId, wanted: Attach) {
         let Attach { conn, session: name, heartbeat, last_event_id } = wanted;
-        let worker = self.worker_names.remove(&(core, conn));
+        let options = self.stream_options.remove(&(core, conn)).unwrap_or_default();
         let refusal = |status, message: &'static str| Err(PostRefusal { status, message: message.into() });
         let found = match self.desk.book.find(&name, at.now) {
             SessionStanding::Open(session) => Ok(session),
@@ -238,7 +239,7 @@ impl SessionOwner {
             lives::set_heartbeat(&mut self.desk, at, sent, session, interval);
         }
         self.route_announcements(at, sent);
-        workers::attach(&mut self.desk, at, session, (core, conn), worker);
+        workers::attach(&mut self.desk, at, session, (core, conn), options);
         let Some(open) = self.desk.book.get(session) else { return };
         let attached = Ok(Attached { session, heartbeat: open.heartbeat });
         sent.push_back((core, SessionMail::Attached { conn, attached }));
@@ -282,7 +283,7 @@ impl SessionOwner {
             return;
         }
         let why = if self.is_draining { Departure::Orderly } else { Departure::Failure };
-        workers::disconnect(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
+        workers::leave(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if session.viewers.is_empty() {
             // The next stream starts with all pending deliveries anyway.
@@ -325,8 +326,8 @@ impl SessionOwner {
             if history::retry_failed_read(&mut self.desk, at, session) {
                 self.resume(at, sent, session);
             }
-            workers::run_timers(&mut self.desk, at, session);
             attempts::handle_due(&mut self.desk, at, session, &mut left);
+            workers::run_timers(&mut self.desk, at, session);
             dispatch::send_queued(&mut self.desk, at, session);
             routing::trim_history(&mut self.desk, at, session);
             self.check_timeouts(at, sent, session);
@@ -435,7 +436,7 @@ impl SessionOwner {
     #[cfg(test)]
     pub(in crate::sessions) fn check_empty(&self) {
         assert!(self.is_idle() && self.endings.is_empty() && self.replays.is_empty(), "{self:?}");
-        assert!(self.worker_names.is_empty(), "{self:?}");
+        assert!(self.stream_options.is_empty(), "{self:?}");
         assert!(self.stalled.is_empty() && self.desk.announcer.is_silent(), "{self:?}");
         self.desk.book.check_empty();
         self.desk.subscribers.check_empty();

@@ -176,7 +176,7 @@ impl SessionOwner {
             | ControlAction::Heartbeat(None)
             | ControlAction::Close
             | ControlAction::Open(None) => {}
-            ControlAction::Heartbeat(Some(worker)) => workers::note_alive(desk, of, &worker),
+            ControlAction::Heartbeat(Some(worker)) => workers::note_alive(desk, at, of, &worker),
             ControlAction::Acknowledge(about) => acks::acknowledge(desk, at, of, control::target(event, &about)),
             ControlAction::Renew => acks::renew(desk, at, of, event),
             ControlAction::Drain(worker) => workers::drain(desk, of, &worker),

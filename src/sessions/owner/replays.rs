@@ -168,7 +168,7 @@ impl LogReplay {
         self.replayed += 1;
         if session.deliveries.get(key).is_some() {
             if !is_queued {
-                attempts::send(desk, at, self.session, key, logged);
+                attempts::send(desk, at, self.session, key, logged, None);
             }
             return desk.book.review(self.session);
         }

@@ -5,6 +5,7 @@
 //! until a client reopens it or it expires.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tracing::warn;
 
@@ -19,13 +20,13 @@ use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mail::{Outbound, SessionRef, StreamOrder};
-use crate::sessions::pending::workers::Departure;
+use crate::sessions::pending::fleet::Departure;
 
 fn make_dormant(desk: &mut Desk, at: Moment, of: SessionRef) {
     let streams = desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default();
     for (stream, _) in streams {
         desk.book.order_stream(of, stream, StreamOrder::End);
-        workers::leave(desk, at, of, stream, Departure::Orderly);
+        workers::leave(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
     }
     let Some(session) = desk.book.get_mut(of) else { return };
     session.missed = Vec::new();

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::queue::WorkerId;
 use super::retry::RetryPolicy;
+use super::workers::WorkerId;
 use super::{Attempt, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX};
-use crate::base::time::Now;
+use crate::base::time::{Deadline, Now};
 
 /// The properties of an event that its lease depends on.
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +42,9 @@ pub(crate) struct ProgressReport<'a> {
 impl ProgressReport<'_> {
     /// Returns whether this report can come from the worker that holds the current attempt.
     fn is_from_holder(&self, entry: &Pending) -> bool {
-        self.attempt.is_none_or(|attempt| attempt >= entry.attempts())
+        // A worker that got a task again after a reconnect may still be running the earlier attempt.
+        let may_be_resent = entry.is_suspect && self.worker.is_some();
+        self.attempt.is_none_or(|attempt| may_be_resent || attempt >= entry.attempts())
             && self.worker.is_none_or(|worker| entry.worker.is_none() || worker == entry.worker)
     }
 }
@@ -70,8 +72,8 @@ impl Pending {
         self
     }
 
-    pub(crate) const fn worker_failures(&self) -> u8 {
-        self.crashes
+    pub(crate) const fn is_suspect(&self) -> bool {
+        self.is_suspect
     }
 
     /// Returns the hash of the event's `task_id`, or 0.
@@ -117,22 +119,22 @@ impl Deliveries {
     /// must be restored in the order in which they were sent.
     pub(crate) fn restore_lease(&mut self, key: PendingKey, worker: WorkerId, task: u32, timeout_ms: u64, now: Now) {
         self.describe(key, timeout_ms, 0, task);
-        self.health.enter(worker);
+        self.fleet.removals.insert(worker, (Deadline(0), None));
         let order = self.progress.next_order();
         self.change(key, |entry| {
-            entry.order = order;
-            (entry.lease, entry.worker) = (QueueLease::Held, Some(worker));
+            (entry.lease, entry.order) = (QueueLease::Held, order);
             entry.fails_at = now.after(entry.policy().ack_timeout());
         });
+        self.assign(key, worker, true, now);
     }
 
-    pub(crate) fn restore_worker_failures(&mut self, key: PendingKey, failures: u8) {
-        self.change(key, |entry| entry.crashes = failures);
+    pub(crate) fn restore_suspect(&mut self, key: PendingKey) {
+        self.change(key, |entry| entry.is_suspect = true);
     }
 
     /// Ends the lease of a queued delivery whose timer is due, which frees its slot. Returns whether it did.
     pub(crate) fn end_lease(&mut self, key: PendingKey, now: Now) -> bool {
-        let has_lapsed = self.get(key).is_some_and(|entry| entry.lease == QueueLease::Held && !entry.is_over(now));
+        let has_lapsed = self.get(key).is_some_and(|entry| entry.is_leased() && !entry.is_over(now));
         if has_lapsed {
             self.change(key, |entry| {
                 entry.lease = QueueLease::Ended;
@@ -165,33 +167,29 @@ impl Deliveries {
                 let own = self.get(key).filter(|entry| report.is_from_holder(entry)).map(|entry| entry.worker);
                 is_held |= own.is_some();
                 if let Some(worker) = own.flatten() {
-                    self.health.note_activity(worker, now);
+                    self.note_life(worker, now);
                 }
                 self.change(key, |entry| {
                     if own.is_some() {
-                        // The worker has shown that it has the delivery, so this attempt counts again.
-                        (entry.is_interrupted, entry.is_started) = (false, true);
+                        entry.confirm();
                     }
                     let order = earliest.entry(entry.worker).or_insert(entry.order);
                     *order = entry.order.min(*order);
                 });
             }
         }
-        for (worker, order) in earliest {
-            match worker {
-                None => self.note_activity(order, now),
-                Some(worker) if self.queues.load(worker) > 1 => {
-                    examined += self.queues.in_flight();
-                    for (_, key) in self.held_by(worker).into_iter().filter(|(later, _)| *later > order) {
-                        self.restart_timeout(key, now);
-                    }
-                }
-                Some(_) => {}
-            }
-        }
         if let Some(worker) = report.worker.flatten().filter(|_| !is_held && report.attempt.is_some()) {
-            examined += self.queues.in_flight();
-            self.held_by(worker).into_iter().for_each(|(_, key)| _ = self.restart_timeout(key, now));
+            earliest.insert(Some(worker), 0);
+        }
+        for (worker, order) in earliest {
+            let Some(worker) = worker else {
+                self.note_activity(order, now);
+                continue;
+            };
+            for (_, key) in self.held_by(worker).into_iter().filter(|(later, _)| *later > order) {
+                examined += 1;
+                self.restart_timeout(key, now);
+            }
         }
         LeaseRenewal { examined, is_held }
     }

@@ -6,6 +6,7 @@
 //! timer. All index keys derive from the entry, so its removal leaves nothing behind.
 
 mod dense;
+pub(crate) mod fleet;
 pub(crate) mod lease;
 mod progress;
 pub(crate) mod queue;
@@ -19,10 +20,11 @@ use std::sync::Arc;
 
 use crate::base::time::{Deadline, Now};
 use dense::DenseMap;
+use fleet::WorkerFleet;
 use progress::AckProgress;
-use queue::{WorkQueues, WorkerId};
+use queue::WorkQueues;
 use retry::RetryPolicy;
-use workers::WorkerHealth;
+use workers::{AttemptRisk, WorkerId};
 
 /// The deadline of a timer that is not running.
 const NEVER: Deadline = Deadline(u64::MAX);
@@ -68,12 +70,8 @@ pub struct Pending {
     /// Its last attempt does not count, because a restart or a departing worker interrupted it. The next transmission
     /// has the same attempt number.
     is_interrupted: bool,
-    /// How many worker failures it is suspected of having caused.
-    crashes: u8,
-    /// How often a worker that held it failed or had to reconnect.
-    disconnects: u8,
-    /// Whether its worker can be presumed to have started the last attempt.
-    is_started: bool,
+    /// A worker crashed or hung while it held this delivery, which may have been the cause.
+    is_suspect: bool,
     /// A checksum of the event, which tells apart events that share an id. 0 until this process has sent it.
     content: u32,
     /// A hash of the event's `task_id`. 0 if it has none or has not been sent.
@@ -101,6 +99,8 @@ enum QueueLease {
     Unleased,
     /// It was sent and awaits an answer.
     Held,
+    /// It was sent to a worker that may have restarted since. The lease runs on, but takes no credit.
+    Unconfirmed,
     /// It waits for a backoff to end, or for a worker.
     Ended,
 }
@@ -171,7 +171,7 @@ pub struct Deliveries {
     hasher: RandomState,
     progress: AckProgress,
     queues: WorkQueues,
-    health: WorkerHealth,
+    fleet: WorkerFleet,
     /// The sequences of the events that must not be sent, because their commit has not finished. Ascending.
     unstored: VecDeque<u64>,
     /// The terms of the last delivery that had any.
@@ -194,9 +194,7 @@ impl Pending {
             worker: None,
             lease: QueueLease::Unleased,
             is_interrupted: false,
-            crashes: 0,
-            disconnects: 0,
-            is_started: false,
+            is_suspect: false,
             content: 0,
             task: 0,
         }
@@ -223,7 +221,7 @@ impl Pending {
     fn fail(&mut self, why: Nack, now: Now) {
         (self.fails_at, self.is_interrupted) = (Deadline(now.0), false);
         self.terms = RetryTerms::new(self.policy(), Some(why));
-        if self.lease == QueueLease::Held {
+        if self.is_leased() {
             self.lease = QueueLease::Ended;
         }
     }
@@ -294,6 +292,26 @@ impl Pending {
         is_exhausted || self.nack().is_some_and(|nack| !nack.retryable)
     }
 
+    const fn is_leased(&self) -> bool {
+        matches!(self.lease, QueueLease::Held | QueueLease::Unconfirmed)
+    }
+
+    /// Records that the worker has shown that it has the delivery, so that the attempt counts.
+    fn confirm(&mut self) {
+        self.is_interrupted = false;
+        if self.is_leased() {
+            self.lease = QueueLease::Held;
+        }
+    }
+
+    fn risk_of(&self, attempt: u32) -> AttemptRisk {
+        AttemptRisk {
+            is_retry: attempt > 1,
+            is_last: attempt >= self.policy().max_attempts,
+            is_suspect: self.is_suspect,
+        }
+    }
+
     fn is_in_flight(&self, now: Now) -> bool {
         self.fails_at != NEVER && !self.fails_at.is_due(now)
     }
@@ -314,7 +332,7 @@ impl Pending {
 
     /// Returns the delivery's next timer.
     fn changes_at(&self) -> Deadline {
-        let next = if self.lease == QueueLease::Held { self.fails_at } else { self.next_at() };
+        let next = if self.is_leased() { self.fails_at } else { self.next_at() };
         next.min(self.expires_at)
     }
 }
@@ -332,7 +350,7 @@ impl Deliveries {
             entry.order = self.progress.next_order();
         }
         self.progress.cover(&entry);
-        self.queues.link(key, &entry);
+        self.queues.link(&mut self.fleet, key, &entry);
         self.ids.insert((self.hash(&entry.event_id), key.subscription, key.sequence), ());
         if entry.task != 0 {
             self.tasks.insert((entry.task, key.subscription, key.sequence), ());
@@ -451,7 +469,7 @@ impl Deliveries {
             self.tasks.remove((entry.task, key.subscription, key.sequence));
         }
         self.active -= usize::from(entry.fails_at != NEVER);
-        self.queues.unlink(key, &entry);
+        self.queues.unlink(&mut self.fleet, key, &entry);
         Some(entry)
     }
 
@@ -569,11 +587,11 @@ impl Deliveries {
         let entries = self.subscriptions.get_mut(&key.subscription);
         let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };
         let before = entry.changes_at();
-        self.queues.unlink(key, entry);
+        self.queues.unlink(&mut self.fleet, key, entry);
         self.active -= usize::from(entry.fails_at != NEVER);
         change(entry);
         self.active += usize::from(entry.fails_at != NEVER);
-        self.queues.link(key, entry);
+        self.queues.link(&mut self.fleet, key, entry);
         let after = entry.changes_at();
         if after == before {
             return;

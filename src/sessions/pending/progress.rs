@@ -27,11 +27,6 @@ impl AckProgress {
         self.sent
     }
 
-    /// Returns the number of the last attempt sent.
-    pub(super) const fn last_order(&self) -> u64 {
-        self.sent
-    }
-
     /// Keeps answers for as long as they can matter to `entry`.
     pub(super) fn cover(&mut self, entry: &Pending) {
         let policy = entry.policy();
@@ -51,9 +46,6 @@ impl AckProgress {
 impl Deliveries {
     /// Records that the consumer acknowledged or rejected `answered`.
     pub(crate) fn note_answer(&mut self, answered: &Pending, now: Now) {
-        if let Some(worker) = answered.worker {
-            self.health.note_activity(worker, now);
-        }
         if self.is_empty() {
             self.progress.answers = VecDeque::new();
             return;

@@ -4,26 +4,21 @@
 //! Their deliveries do not follow the session log. `owner/attempts/dispatch.rs` sends them when there is capacity. A
 //! delivery is in flight while its lease is held, which excludes its backoff.
 //!
-//! A delivery is a *suspect* if it may have made a worker fail (`workers.rs`). A stream that holds a suspect gets no
-//! further shared deliveries, so that the next failure shows which delivery causes it.
+//! Ready deliveries wait in *lanes*. Workers treat all deliveries of a lane alike, so the scheduler examines only the
+//! first of each lane, and a delivery that must wait holds back no other that could be sent.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU32;
 
+use super::fleet::WorkerFleet;
+use super::workers::{AttemptRisk, QueueWorker, WorkerHealth, WorkerId};
 use super::{Deliveries, NEVER, Pending, PendingKey, QueueLease};
 use crate::base::time::{Deadline, Now};
-
-/// A delivery that is suspected of this many worker failures is sent only to a stream that holds nothing else.
-const CRASHES_BEFORE_ISOLATION: u8 = 2;
-
-/// Identifies a worker within its session. Each stream gets a new id, unless it takes over from a worker of the same
-/// name.
-pub(crate) type WorkerId = NonZeroU32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueueOptions {
     pub(crate) max_in_flight: usize,
-    /// The most shared deliveries that one stream may hold.
+    /// The most deliveries of this queue that one stream may hold, or `usize::MAX`.
     pub(crate) prefetch: usize,
     pub(crate) is_shared: bool,
 }
@@ -41,21 +36,28 @@ pub(crate) struct DeliveryOptions {
     pub(crate) ack_timeout_ms: Option<u64>,
 }
 
-/// The shared deliveries that one stream holds.
-#[derive(Debug, Clone, Copy, Default)]
-struct WorkerLoad {
-    held: usize,
-    suspects: usize,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueLane {
+    risk: AttemptRisk,
+    /// The only worker that may take these deliveries, because it may still be running them.
+    only_for: Option<WorkerId>,
+}
+
+impl QueueLane {
+    /// Returns a delivery's lane, if it is ready to be sent.
+    fn of(entry: &Pending) -> Option<Self> {
+        let only_for = entry.worker.filter(|_| entry.lease == QueueLease::Unconfirmed && !entry.is_last());
+        let next = entry.attempts() + u32::from(!entry.is_interrupted);
+        (entry.fails_at == NEVER || only_for.is_some()).then(|| Self { risk: entry.risk_of(next), only_for })
+    }
 }
 
 #[derive(Debug)]
 struct WorkQueue {
     options: QueueOptions,
     in_flight: BTreeSet<u64>,
-    /// Deliveries that must be sent again as soon as there is capacity.
-    ready: BTreeSet<u64>,
-    /// No delivery below this sequence waits for its first attempt.
-    unsent_from: u64,
+    /// No lane is empty.
+    ready: BTreeMap<QueueLane, BTreeSet<u64>>,
     /// The subscription has ended, so nothing more is sent.
     is_stopped: bool,
 }
@@ -63,7 +65,6 @@ struct WorkQueue {
 #[derive(Debug, Default)]
 pub(crate) struct WorkQueues {
     by_subscription: BTreeMap<u32, WorkQueue>,
-    loads: BTreeMap<WorkerId, WorkerLoad>,
     /// The subscriptions' own ack timeouts, in milliseconds. These need no queue.
     ack_timeouts: BTreeMap<u32, u64>,
 }
@@ -93,67 +94,45 @@ impl WorkQueues {
         self.ack_timeouts.get(&subscription).copied()
     }
 
-    pub(crate) fn load(&self, worker: WorkerId) -> usize {
-        self.loads.get(&worker).map_or(0, |load| load.held)
-    }
-
-    pub(super) fn in_flight(&self) -> usize {
-        self.by_subscription.values().map(|queue| queue.in_flight.len()).sum()
-    }
-
     /// Returns whether every stream that attaches receives this delivery.
     pub(crate) fn is_for_every_stream(&self, key: PendingKey) -> bool {
         let queue = self.by_subscription.get(&key.subscription);
         queue.is_none_or(|queue| !queue.options.is_shared && queue.in_flight.contains(&key.sequence))
     }
 
-    /// Takes the delivery that [`Deliveries::next_queued`] returned off its queue.
-    pub(crate) fn advance(&mut self, key: PendingKey) {
-        if let Some(queue) = self.by_subscription.get_mut(&key.subscription)
-            && !queue.ready.remove(&key.sequence)
-        {
-            queue.unsent_from = key.sequence + 1;
-        }
-    }
-
     /// Indexes a delivery that was added or changed.
-    pub(super) fn link(&mut self, key: PendingKey, entry: &Pending) {
+    pub(super) fn link(&mut self, fleet: &mut WorkerFleet, key: PendingKey, entry: &Pending) {
         let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
-        if entry.attempts == 0 {
-            queue.unsent_from = queue.unsent_from.min(key.sequence);
-            return;
-        }
         if entry.lease == QueueLease::Held {
             queue.in_flight.insert(key.sequence);
-        } else if entry.fails_at == NEVER {
-            queue.ready.insert(key.sequence);
+        } else if let Some(lane) = QueueLane::of(entry) {
+            queue.ready.entry(lane).or_default().insert(key.sequence);
         }
-        if let Some(worker) = holder(entry) {
-            let load = self.loads.entry(worker).or_default();
-            load.held += 1;
-            load.suspects += usize::from(entry.crashes > 0);
-        }
-    }
-
-    pub(super) fn unlink(&mut self, key: PendingKey, entry: &Pending) {
-        let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
-        queue.in_flight.remove(&key.sequence);
-        queue.ready.remove(&key.sequence);
-        if let Some(worker) = holder(entry)
-            && let Some(load) = self.loads.get_mut(&worker)
-        {
-            load.held -= 1;
-            load.suspects -= usize::from(entry.crashes > 0);
-            if load.held == 0 {
-                self.loads.remove(&worker);
+        if let Some(worker) = entry.worker.filter(|_| entry.is_leased()).and_then(|id| fleet.workers.get_mut(&id)) {
+            worker.leases.insert((entry.order, key));
+            worker.last_order = worker.last_order.max(entry.order);
+            if entry.lease == QueueLease::Held {
+                *worker.held.entry((key.subscription, entry.risk_of(entry.attempts()))).or_default() += 1;
             }
         }
     }
-}
 
-/// Returns the stream that holds the lease on a shared delivery.
-pub(super) fn holder(entry: &Pending) -> Option<WorkerId> {
-    entry.worker.filter(|_| entry.lease == QueueLease::Held)
+    pub(super) fn unlink(&mut self, fleet: &mut WorkerFleet, key: PendingKey, entry: &Pending) {
+        let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
+        queue.in_flight.remove(&key.sequence);
+        if let Some(lane) = QueueLane::of(entry)
+            && queue.ready.get_mut(&lane).is_some_and(|ready| ready.remove(&key.sequence) && ready.is_empty())
+        {
+            queue.ready.remove(&lane);
+        }
+        if let Some(worker) = entry.worker.and_then(|id| fleet.workers.get_mut(&id))
+            && worker.leases.remove(&(entry.order, key))
+            && entry.lease == QueueLease::Held
+        {
+            worker.held.entry((key.subscription, entry.risk_of(entry.attempts()))).and_modify(|count| *count -= 1);
+            worker.held.retain(|_, count| *count > 0);
+        }
+    }
 }
 
 impl Deliveries {
@@ -171,11 +150,10 @@ impl Deliveries {
         }
         let Some(options) = options.queue else { return };
         let (in_flight, ready) = Default::default();
-        let queue = WorkQueue { options, in_flight, ready, unsent_from: 0, is_stopped: false };
+        let queue = WorkQueue { options, in_flight, ready, is_stopped: false };
         queues.by_subscription.insert(subscription, queue);
         let entries = self.subscriptions.get(&subscription).into_iter().flat_map(|entries| entries.starting_at(0));
-        let sent: Vec<_> = entries.filter(|(_, entry)| entry.attempts > 0).map(|(sequence, _)| *sequence).collect();
-        for sequence in sent {
+        for sequence in entries.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
             let key = PendingKey { sequence, subscription };
             self.extend_timeout(key);
             self.change(key, |entry| {
@@ -184,66 +162,54 @@ impl Deliveries {
         }
     }
 
-    /// Returns a function that gives the time from which a stream may take this shared delivery, or `None` if it has no
-    /// room. The time is [`NEVER`] if the stream must first finish its other deliveries. `has_responsive` is whether
-    /// any of the session's workers is not silent.
-    pub(crate) fn room_at(&self, key: PendingKey, has_responsive: bool) -> impl Fn(WorkerId) -> Option<Deadline> {
-        let Self { queues, health, .. } = self;
-        let entry = self.get(key);
-        let is_last_trial = entry.is_some_and(|entry| {
-            entry.crashes > 0 && entry.attempts() + u32::from(!entry.is_interrupted) >= entry.policy().max_attempts
-        });
-        let is_isolated = is_last_trial || entry.is_some_and(|entry| entry.crashes >= CRASHES_BEFORE_ISOLATION);
-        let limit = queues.options(key.subscription).map_or(1, |options| options.prefetch);
-        move |worker| {
-            let limit = limit.min(health.limit(worker, key, has_responsive));
-            let load = queues.loads.get(&worker).copied().unwrap_or_default();
-            if load.held >= limit || load.suspects > 0 {
-                None
-            } else if is_isolated && load.held > 0 {
-                Some(NEVER)
-            } else {
-                Some(if is_last_trial { health.idle_at(worker) } else { Deadline(0) })
-            }
-        }
+    /// Returns the health of the best worker among those that are connected or are expected back.
+    pub(crate) fn best_health(&self, connected: impl Iterator<Item = WorkerId>) -> Option<WorkerHealth> {
+        let away = self.fleet.removals.iter().filter(|(_, (_, grace))| grace.is_some()).map(|(id, _)| *id);
+        let health = |id| self.fleet.workers.get(&id).map_or(WorkerHealth::Healthy, QueueWorker::health);
+        connected.chain(away).map(health).min()
     }
 
-    /// Returns the oldest queued delivery for which there is room, and from when it can be sent. `workers` are the
-    /// streams that take shared deliveries.
+    /// Returns when the next queued delivery can be sent, which it is, and its worker if the queue is shared. `live`
+    /// are those of the `connected` workers whose streams have caught up.
     pub(crate) fn next_queued(
         &self,
-        workers: impl Iterator<Item = WorkerId> + Clone,
-        has_responsive: bool,
-    ) -> Option<(Deadline, PendingKey)> {
-        let is_open = |queue: &WorkQueue| !queue.is_stopped && queue.in_flight.len() < queue.options.max_in_flight;
-        let open = self.queues.by_subscription.iter().filter(|(_, queue)| is_open(queue));
-        let head = |(&subscription, queue): (&u32, &WorkQueue)| {
-            let sequence = match queue.ready.first() {
-                Some(sequence) => *sequence,
-                None => self.subscriptions.get(&subscription)?.starting_at(queue.unsent_from).next()?.0,
-            };
-            let key = self.is_stored(sequence).then_some(PendingKey { sequence, subscription })?;
-            if !queue.options.is_shared {
-                return Some((Deadline(0), key));
+        live: impl Iterator<Item = WorkerId> + Clone,
+        connected: impl Iterator<Item = WorkerId>,
+        now: Now,
+    ) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
+        let (queues, now, unknown) = (&self.queues.by_subscription, Deadline(now.0), QueueWorker::default());
+        let total = queues.values().filter(|one| one.options.is_shared).map(|one| one.options.prefetch).max();
+        let best = LazyCell::new(|| self.best_health(connected));
+        let open = queues.iter().filter(|(_, one)| !one.is_stopped && one.in_flight.len() < one.options.max_in_flight);
+        let lanes = open.flat_map(|(number, queue)| queue.ready.iter().map(|lane| (*number, queue.options, lane)));
+        let heads = lanes.filter_map(|(subscription, options, (&QueueLane { risk, only_for }, ready))| {
+            let key = PendingKey { sequence: *ready.first().filter(|first| self.is_stored(**first))?, subscription };
+            if !options.is_shared {
+                return Some((now, true, key, None));
             }
-            let mut times = workers.clone().filter_map(self.room_at(key, has_responsive));
-            let first = times.next()?;
-            let from = if first == Deadline(0) { first } else { times.fold(first, Deadline::min) };
-            // A delivery that was sent already is only skipped, so it needs no idle worker.
-            Some((if from != Deadline(0) && self.is_sent(key) { Deadline(0) } else { from }, key))
-        };
-        // A suspect that waits for an idle worker holds back the later deliveries of all shared queues. Otherwise those
-        // could keep the workers busy forever.
-        let shared = open.clone().filter(|(_, queue)| queue.options.is_shared).filter_map(head);
-        let shared = shared.min_by_key(|(_, key)| *key).filter(|(from, _)| *from != NEVER);
-        open.filter(|(_, queue)| !queue.options.is_shared).filter_map(head).chain(shared).min()
+            let previous = self.get(key)?.worker;
+            let offers = live.clone().filter(|id| only_for.is_none_or(|only| only == *id)).filter_map(|id| {
+                let worker = self.fleet.workers.get(&id).unwrap_or(&unknown);
+                worker.has_credit(subscription, options.prefetch, total?).then_some(())?;
+                let is_worse = worker.health() != WorkerHealth::Healthy && Some(worker.health()) != *best;
+                let trusted_from = if is_worse { worker.trusted_from(risk)?.max(now) } else { now };
+                let from = trusted_from.max(worker.safe_from(risk, options.prefetch != usize::MAX)?);
+                let is_avoided = previous == Some(id) || (is_worse && (risk.is_retry || risk.is_last));
+                Some((from, is_avoided, worker.leases.len(), worker.last_order, id))
+            });
+            offers.min().map(|(from, .., id)| (from, only_for.is_none(), key, Some(id)))
+        });
+        heads.min().map(|(from, _, key, worker)| (from, key, worker))
     }
 
-    /// Returns whether [`Deliveries::next_queued`] stopped at a delivery that was sent before and is not due again.
-    pub(crate) fn is_sent(&self, key: PendingKey) -> bool {
-        let queue = self.queues.by_subscription.get(&key.subscription);
-        queue.is_some_and(|queue| !queue.ready.contains(&key.sequence))
-            && self.get(key).is_some_and(|entry| entry.attempts > 0)
+    /// Prepares a ready delivery for sending: ends an unconfirmed lease, and leaves an expired delivery to its timer.
+    pub(crate) fn dequeue(&mut self, key: PendingKey, now: Now) {
+        if self.get(key).is_some_and(|entry| entry.lease == QueueLease::Unconfirmed || entry.is_over(now)) {
+            self.change(key, |entry| {
+                entry.fails_at = if entry.is_over(now) { Deadline(now.0) } else { NEVER };
+                entry.lease = QueueLease::Ended;
+            });
+        }
     }
 
     /// Returns the lowest sequence, starting at `from`, with a delivery that an attaching stream receives.
@@ -258,20 +224,9 @@ impl Deliveries {
     }
 
     /// Records which stream received the attempt that has just begun.
-    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId, now: Now) {
-        let is_started = self.queues.load(worker) == 0 && self.health.idle_at(worker).is_due(now);
-        self.health.enter(worker);
-        self.change(key, |entry| (entry.worker, entry.is_started) = (Some(worker), is_started));
-    }
-
-    /// Returns the deliveries that a stream holds with their send order, oldest first.
-    pub(super) fn held_by(&self, worker: WorkerId) -> Vec<(u64, PendingKey)> {
-        let in_flight = self.queues.by_subscription.iter().flat_map(|(&subscription, queue)| {
-            queue.in_flight.iter().map(move |&sequence| PendingKey { sequence, subscription })
-        });
-        let own = |key| self.get(key).filter(|entry| entry.worker == Some(worker)).map(|entry| (entry.order, key));
-        let mut held: Vec<_> = in_flight.filter_map(own).take(self.queues.load(worker)).collect();
-        held.sort_unstable();
-        held
+    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId, is_named: bool, now: Now) {
+        let record = self.fleet.workers.entry(worker).or_default();
+        (record.is_named, record.first_task_at) = (is_named, record.first_task_at.or(Some(now)));
+        self.change(key, |entry| entry.worker = Some(worker));
     }
 }

@@ -134,3 +134,8 @@ fn worker_whose_token_expires_keeps_its_lease_and_uses_no_attempt() {
 fn frozen_worker_loses_its_stream_and_no_task() {
     run_seeds(SEEDS / 16, World::freeze_the_only_worker);
 }
+
+#[test]
+fn random_fleets_keep_the_five_scheduling_rules() {
+    run_seeds(SEEDS / 2, World::check_scheduling_rules);
+}

@@ -7,6 +7,7 @@ mod failed_commit;
 mod fleet;
 mod process;
 mod requests;
+mod rules;
 mod watching;
 mod workers;
 

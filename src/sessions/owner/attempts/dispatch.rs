@@ -17,14 +17,10 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
     let mut spent = 0;
     while spent < DELIVERIES_PER_CALL
         && let Some(session) = desk.book.get_mut(of)
-        && let Some((from, key)) = session.next_queued()
+        && let Some((from, key, worker)) = session.next_queued(at.now)
         && from.is_due(at.now)
     {
         spent += 1;
-        if session.deliveries.is_sent(key) {
-            session.deliveries.queues_mut().advance(key);
-            continue;
-        }
         match history::read(desk, at, of, key.sequence) {
             LogRead::Loading => return,
             LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
@@ -33,10 +29,10 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
                     return;
                 }
                 let Some(session) = desk.book.get_mut(of) else { return };
-                session.deliveries.queues_mut().advance(key);
+                session.deliveries.dequeue(key, at.now);
                 session.last_traffic = at.now;
                 spent += cost(&logged.event) - 1;
-                super::send(desk, at, of, key, &logged);
+                super::send(desk, at, of, key, &logged, worker);
             }
         }
     }

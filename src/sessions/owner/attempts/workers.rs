@@ -1,29 +1,25 @@
 //! Keeps or releases a worker's leases when its stream attaches, drains, falls silent or ends (protocol §5).
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::time::Now;
 use crate::protocol::moment::{Moment, milliseconds};
+use crate::sessions::mail::notice::StreamOptions;
 use crate::sessions::mail::{SessionRef, StreamOrder};
-use crate::sessions::owner::book::session::OpenSession;
 use crate::sessions::owner::book::viewers::StreamAddress;
 use crate::sessions::owner::desk::Desk;
 use crate::sessions::pending::PendingKey;
-use crate::sessions::pending::queue::WorkerId;
-use crate::sessions::pending::workers::{Departure, WorkerTimer};
+use crate::sessions::pending::fleet::Departure;
+use crate::sessions::pending::workers::WorkerHealth;
 use crate::store::{DeliveryEdit, Edit, RejectionRow, ReleaseRow};
 
 /// Attaches a stream. A named worker keeps its leases, and its previous stream is ended.
-pub(crate) fn attach(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamAddress, name: Option<Arc<str>>) {
+pub(crate) fn attach(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamAddress, options: StreamOptions) {
     let Some(session) = desk.book.get_mut(of) else { return };
-    match session.viewers.attach_worker(stream, name) {
-        Some((worker, Some(replaced))) => {
-            session.deliveries.carry_over(worker);
-            desk.book.order_stream(of, replaced, StreamOrder::End);
-        }
-        Some((worker, None)) => session.deliveries.note_return(worker, at.now),
-        None => {}
+    let (worker, replaced) = session.viewers.attach_worker(stream, options.worker);
+    let lost = session.deliveries.note_attach(worker, options.resumed.as_deref(), at.now);
+    take_back(desk, at, of, lost, Departure::Orderly);
+    if let Some(replaced) = replaced {
+        desk.book.order_stream(of, replaced, StreamOrder::End);
     }
 }
 
@@ -35,99 +31,76 @@ pub(crate) fn drain(desk: &mut Desk, of: SessionRef, name: &str) {
 }
 
 /// Records that the worker with this name has shown life.
-pub(crate) fn note_alive(desk: &mut Desk, of: SessionRef, name: &str) {
+pub(crate) fn note_alive(desk: &mut Desk, at: Moment, of: SessionRef, name: &str) {
     if let Some(session) = desk.book.get_mut(of)
         && let Some(worker) = session.viewers.id_of(name)
     {
-        session.deliveries.end_silence(worker);
+        session.deliveries.note_life(worker, at.now);
     }
 }
 
-/// Checks whether a delivery is due because a connected worker has let its lease run out.
-pub(super) fn note_overdue(session: &mut OpenSession, at: Moment, key: PendingKey) {
-    if let Some(worker) = session.deliveries.overdue_holder(key, at.now)
-        && let Some((_, is_named)) = session.viewers.stream_of(worker)
-    {
-        session.deliveries.note_overdue(key, is_named, session.has_responsive_worker(), at.now);
-    }
-}
-
-/// Removes a stream that has ended. A named worker that holds leases keeps them for `reconnect_time`, unless it is
-/// draining.
-pub(crate) fn disconnect(
+/// Removes a stream. A named worker that is not draining keeps its leases: for `grace`, or until they run out if the
+/// relay dismissed it.
+pub(crate) fn leave(
     desk: &mut Desk,
     at: Moment,
     of: SessionRef,
     stream: StreamAddress,
     why: Departure,
-    reconnect_time: Duration,
+    grace: Duration,
 ) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(viewer) = session.viewers.get_mut(stream) else { return };
-    let may_return = viewer.name.is_some() && !viewer.is_draining && !viewer.is_dismissed && !reconnect_time.is_zero();
-    if !may_return || session.deliveries.queues().load(viewer.worker) == 0 {
-        return leave(desk, at, of, stream, why);
-    }
-    session.deliveries.await_return(viewer.worker, reconnect_time, at.now);
-    session.viewers.suspend(stream);
-    (session.last_client, session.last_traffic) = (at.now, at.now);
-}
-
-/// Removes a stream and hands its deliveries to the others. A draining or dismissed stream never counts as
-/// failed. A dismissed worker with a name keeps its leases, as it does across a restart.
-pub(crate) fn leave(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamAddress, why: Departure) {
-    let Some(session) = desk.book.get_mut(of) else { return };
-    let Some(viewer) = session.viewers.get_mut(stream) else { return };
     session.last_client = at.now;
-    let keeps_leases = viewer.is_dismissed && !viewer.is_draining && viewer.name.is_some();
-    if keeps_leases && session.deliveries.queues().load(viewer.worker) > 0 {
-        session.deliveries.carry_over(viewer.worker);
+    let why = if viewer.is_draining || viewer.is_dismissed { Departure::Orderly } else { why };
+    if why == Departure::Failure {
+        session.deliveries.note_broken_stream(viewer.worker);
+    }
+    let may_return = viewer.name.is_some() && !viewer.is_draining && (viewer.is_dismissed || !grace.is_zero());
+    if may_return && !session.deliveries.held_by(viewer.worker).is_empty() {
+        session.deliveries.await_return(viewer.worker, (!viewer.is_dismissed).then_some(grace), at.now);
+        session.last_traffic = at.now;
         return session.viewers.suspend(stream);
     }
-    let (worker, why) =
-        (viewer.worker, if viewer.is_draining || viewer.is_dismissed { Departure::Orderly } else { why });
+    let held = session.deliveries.remove_worker(viewer.worker);
     session.viewers.leave(stream.0, stream.1);
-    release(desk, at, of, worker, why);
+    take_back(desk, at, of, held, why);
 }
 
-/// Fails the workers that have not reconnected in time, and ends the streams of those that stay silent.
+/// Removes the workers that have not reconnected in time, or have stopped answering.
 pub(crate) fn run_timers(desk: &mut Desk, at: Moment, of: SessionRef) {
     while let Some(session) = desk.book.get_mut(of)
-        && let Some((due, worker, timer)) = session.deliveries.next_worker_timer()
-        && due.is_due(at.now)
+        && let Some((_, worker)) = session.deliveries.next_removal().filter(|(due, _)| due.is_due(at.now))
     {
-        if timer == WorkerTimer::Absence {
-            session.viewers.forget(worker);
-            // This timer may be late. The leases count as they were when the absence ended.
-            release(desk, Moment { now: Now(due.0), ..at }, of, worker, Departure::Failure);
-            continue;
-        }
-        // The stream of a worker that still gets new tasks need not be tested.
-        let found =
-            session.viewers.stream_of(worker).filter(|(_, is_named)| *is_named || session.has_responsive_worker());
-        session.deliveries.prolong_silence(worker, at.now);
-        if let Some((stream, _)) = found
-            && let Some(viewer) = session.viewers.get_mut(stream)
-        {
-            viewer.is_dismissed = true;
-            desk.book.order_stream(of, stream, StreamOrder::End);
-            leave(desk, at, of, stream, Departure::Orderly);
+        let best = session.deliveries.best_health(session.viewers.staying_workers());
+        match session.viewers.stream_of(worker) {
+            None => {
+                session.viewers.forget(worker);
+                let held = session.deliveries.remove_worker(worker);
+                take_back(desk, at, of, held, Departure::Failure);
+            }
+            // A client without a name may not reconnect, and nothing could replace it.
+            Some((_, false)) if best >= Some(WorkerHealth::MissedOne) => {
+                session.deliveries.postpone_removal(worker, at.now);
+            }
+            Some((stream, _)) => {
+                desk.book.order_stream(of, stream, StreamOrder::End);
+                leave(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
+            }
         }
     }
 }
 
-/// Hands a departed worker's deliveries to the others, and stores that.
-fn release(desk: &mut Desk, at: Moment, of: SessionRef, worker: WorkerId, why: Departure) {
+/// Makes leased deliveries available to all workers, and stores that.
+fn take_back(desk: &mut Desk, at: Moment, of: SessionRef, keys: Vec<PendingKey>, why: Departure) {
     let Some(session) = desk.book.get_mut(of) else { return };
-    let released = session.deliveries.release(worker, why, at.now);
-    desk.spent += released.len();
-    if !released.is_empty() {
-        session.last_traffic = session.last_traffic.max(at.now);
-    }
-    for key in released {
+    desk.spent += keys.len();
+    for key in keys {
+        session.last_traffic = at.now;
+        session.deliveries.take_back(key, why, at.now);
         let Some(pending) = session.deliveries.get(key) else { continue };
         let (session, PendingKey { sequence, subscription }) = (session.incarnation, key);
-        let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.worker_failures() };
+        let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect().into() };
         desk.ledger.write_delivery_edit(DeliveryEdit::ReleaseLease(row));
         // Without this row, a restart would give back the attempt that the failure used.
         if let Some(nack) = pending.nack().filter(|_| desk.ledger.admits()) {

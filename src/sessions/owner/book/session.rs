@@ -21,6 +21,7 @@ use crate::sessions::event::{AttemptStamp, SessionEvent};
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionName;
 use crate::sessions::mode::DeliveryMode;
+use crate::sessions::pending::workers::WorkerId;
 use crate::sessions::pending::{Attempt, Deliveries, PendingKey};
 
 /// The memory charged for a pending delivery, including its event id.
@@ -276,9 +277,11 @@ impl OpenSession {
         if self.has_ended() {
             return self.fetched.again_at;
         }
-        let queued = self.next_queued().filter(|_| !self.fetched.is_coming);
-        let queued = queued.map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
-        let worker = self.deliveries.next_worker_timer().map(|(at, ..)| at);
+        let (mut queued, mut worker) = (None, None);
+        if !self.deliveries.queues().is_empty() {
+            queued = self.next_queued(self.last_traffic).filter(|_| !self.fetched.is_coming).map(|(at, ..)| at);
+            worker = self.deliveries.next_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
+        }
         let [grace, idle] = match self.dormancy {
             Some(_) => [self.expires_at(), None],
             None => [self.grace_ends(limits), self.idle_ends(limits)],
@@ -287,16 +290,11 @@ impl OpenSession {
     }
 
     /// Returns the next delivery that a work queue can send to a live stream, and from when.
-    pub(crate) fn next_queued(&self) -> Option<(Deadline, PendingKey)> {
+    pub(crate) fn next_queued(&self, now: Now) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
         if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
-        self.deliveries.next_queued(self.viewers.workers(), self.has_responsive_worker())
-    }
-
-    /// Returns false if all connected workers have let a lease run out and have shown no life since.
-    pub(crate) fn has_responsive_worker(&self) -> bool {
-        self.deliveries.has_responsive(self.viewers.staying_workers())
+        self.deliveries.next_queued(self.viewers.workers(), self.viewers.staying_workers(), now)
     }
 
     /// Returns when a dormant session ends. Without subscriptions, it ends at once.

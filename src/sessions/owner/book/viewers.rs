@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::owners::CoreMask;
-use crate::sessions::pending::queue::WorkerId;
+use crate::sessions::pending::workers::WorkerId;
 
 /// The minimum interval between two `TolerateStalls(true)` instructions to a session's streams.
 const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(10);
@@ -50,8 +50,6 @@ pub struct Viewers {
     is_paced: bool,
     /// The counter from which worker ids are made.
     attached: u32,
-    /// The stream that received the last shared delivery.
-    last_worker: Option<WorkerId>,
     /// Bytes given to live streams that may still be in their write queues.
     unconfirmed: usize,
     /// The cores that have yet to confirm, and how many of the unconfirmed bytes their answer covers.
@@ -78,12 +76,12 @@ impl Viewers {
     }
 
     /// Attaches a stream that may have a name. If a worker of that name is known, the stream takes over its id. Returns
-    /// that id and the worker's previous stream, which is no longer attached.
+    /// the id and the worker's previous stream, which is no longer attached.
     pub(crate) fn attach_worker(
         &mut self,
         stream: StreamAddress,
         name: Option<Arc<str>>,
-    ) -> Option<(WorkerId, Option<StreamAddress>)> {
+    ) -> (WorkerId, Option<StreamAddress>) {
         let known = name.as_ref().and_then(|name| self.names.get(name)).copied();
         if let Some((_, Some((core, conn)))) = known {
             self.leave(core, conn);
@@ -99,7 +97,7 @@ impl Viewers {
             skips_settled_below: 0,
         };
         self.streams.insert(stream, viewer);
-        known
+        (worker, known.and_then(|(_, replaced)| replaced))
     }
 
     fn next_worker(&mut self) -> WorkerId {
@@ -158,19 +156,6 @@ impl Viewers {
         let mut all: Vec<_> = self.streams.iter().map(|(stream, viewer)| (*stream, viewer.worker)).collect();
         all.sort_unstable_by_key(|(_, worker)| *worker);
         all
-    }
-
-    /// Picks the stream with the lowest `cost` among those that have room. Streams with equal cost take turns.
-    pub(crate) fn pick<C: Ord>(
-        &mut self,
-        has_room: impl Fn(WorkerId) -> bool,
-        cost: impl Fn(WorkerId) -> C,
-    ) -> Option<(StreamAddress, WorkerId)> {
-        let free = self.streams.iter().filter(|(_, viewer)| viewer.takes_tasks() && has_room(viewer.worker));
-        let free = free.map(|(at, viewer)| (*at, viewer.worker));
-        let picked = free.min_by_key(|&(_, worker)| (cost(worker), Some(worker) <= self.last_worker, worker))?;
-        self.last_worker = Some(picked.1);
-        Some(picked)
     }
 
     /// Returns how many bytes a live stream may still have to write.

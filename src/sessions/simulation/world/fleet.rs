@@ -40,7 +40,7 @@ struct Fleet {
     retries: Vec<(u64, Value)>,
 }
 
-fn event(kind: &str, id: &str, payload: Value) -> Value {
+pub(super) fn event(kind: &str, id: &str, payload: Value) -> Value {
     json!({
         "aep_version": "0.1", "id": id, "type": kind, "source": "worker", "created_at": "2026-01-01T00:00:00Z",
         "payload": payload
@@ -141,7 +141,7 @@ impl World {
             self.catch_up();
         }
         self.receive(frozen);
-        assert!(frozen.tasks.iter().all(|task| task["id"] == "0" || task["id"] == "1"), "{:?}", frozen.tasks);
+        assert_eq!(frozen.tasks.len(), 3, "its prefetch, and one task that tests whether it is alive");
         assert!(self.machine.socket(frozen.stream.at).unwrap().is_closing());
         assert_eq!(self.store.rows("dead_letter"), 0);
 
@@ -153,7 +153,7 @@ impl World {
     }
 
     /// Posts events and returns the status, after the relay has done everything that is due.
-    fn send(&mut self, session: &str, events: &[Value]) -> u16 {
+    pub(super) fn send(&mut self, session: &str, events: &[Value]) -> u16 {
         let opened = event("session.opened", "open", json!({}));
         let body: String = std::iter::once(&opened).chain(events).map(|event| format!("{event}\n")).collect();
         let line = format!("POST /aep/events?session_id={session}");
@@ -165,7 +165,7 @@ impl World {
         response.status
     }
 
-    fn open_stream(&mut self, name: &str) -> Listener {
+    pub(super) fn open_stream(&mut self, name: &str) -> Listener {
         let at = self.connect(SimRequest::new(&format!("GET /aep/events?session_id=fleet&worker_id={name}"), ""));
         self.catch_up();
         Listener::new(at, 0, None)
@@ -256,7 +256,8 @@ impl World {
         self.catch_up();
         self.clock += self.random.below(RECONNECT_MS - 1000);
         for worker in fleet.workers.iter_mut().filter(|worker| !worker.is_draining) {
-            worker.stream = self.open_stream(&worker.name);
+            let held: Vec<_> = worker.tasks.iter().map(|task| task["delivery"]["sequence"].to_string()).collect();
+            worker.stream = self.open_stream(&format!("{}&resume={}", worker.name, held.join(",")));
         }
     }
 

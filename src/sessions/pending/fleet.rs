@@ -1,0 +1,175 @@
+//! Keeps or takes back the leases of workers that disconnect, reconnect or stop answering (protocol §5).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::lease::AnswerTarget;
+use super::workers::{EXIT_TIME, QueueWorker, WorkerId};
+use super::{Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease};
+use crate::base::time::{Deadline, Now};
+
+/// How long after a missed task the relay ends a worker's stream. A live worker then reconnects.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+const WORKER_FAILED: &str =
+    r#"{"code":"session_error","message":"the worker disconnected without an answer","retryable":true}"#;
+
+/// Why a stream gives up its deliveries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// The worker announced that it would stop, or the relay ended the stream.
+    Orderly,
+    /// The stream ended without notice.
+    Failure,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct WorkerFleet {
+    /// A stream has no entry until there is something to record.
+    pub(super) workers: BTreeMap<WorkerId, QueueWorker>,
+    /// When workers are removed. A worker with a grace period is removed whatever it holds, and a worker without one
+    /// only once it holds nothing.
+    pub(super) removals: BTreeMap<WorkerId, (Deadline, Option<Duration>)>,
+    /// The crashes that a new worker starts with, because a worker in a crash loop may have a new name each time.
+    pub(super) crashes: u8,
+}
+
+impl Deliveries {
+    /// Returns a worker's leases with their send order, oldest first.
+    pub(crate) fn held_by(&self, worker: WorkerId) -> Vec<(u64, PendingKey)> {
+        self.fleet.workers.get(&worker).into_iter().flat_map(|worker| &worker.leases).copied().collect()
+    }
+
+    pub(crate) fn next_removal(&self) -> Option<(Deadline, WorkerId)> {
+        let is_idle = |id| self.fleet.workers.get(id).is_none_or(|worker| worker.leases.is_empty());
+        let running = self.fleet.removals.iter().filter(|(id, (_, grace))| grace.is_some() || is_idle(*id));
+        running.map(|(id, (at, _))| (*at, *id)).min()
+    }
+
+    pub(crate) fn postpone_removal(&mut self, worker: WorkerId, now: Now) {
+        self.fleet.removals.insert(worker, (now.after(SILENCE_MAX), None));
+    }
+
+    /// Records that a worker has posted something.
+    pub(crate) fn note_life(&mut self, id: WorkerId, now: Now) {
+        let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
+        match self.fleet.removals.get_mut(&id) {
+            Some((at, Some(grace))) => *at = now.after(*grace),
+            // A worker that the relay disconnected is forgotten with its last lease.
+            Some((Deadline(0), None)) | None => {}
+            Some(_) => _ = self.fleet.removals.remove(&id),
+        }
+        (worker.last_active, worker.missed, worker.has_missed_several) = (Some(now), None, false);
+    }
+
+    /// Records a worker's ack or nack. Only a retryable nack is a failure: any other blames the task.
+    pub(crate) fn note_outcome(&mut self, answered: &Pending, has_failed: bool, now: Now) {
+        let Some(id) = answered.worker else { return };
+        self.note_life(id, now);
+        let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
+        worker.stays_from = Some(worker.stays_from.map_or(now.after(EXIT_TIME), |_| Deadline(0)));
+        (worker.failures, worker.failed_at) =
+            if has_failed { (worker.failures.saturating_add(1), Some(now)) } else { (0, None) };
+        if !has_failed && std::mem::take(&mut worker.crashes) > 0 {
+            self.fleet.crashes = 0;
+        }
+    }
+
+    /// Records life for a worker that answers too late. Another worker may have the task by now, so the answer must
+    /// name the missed attempt, or be one that no attempt was waiting for (`is_unexpected`).
+    pub(crate) fn note_late_answer(&mut self, target: AnswerTarget<'_>, is_unexpected: bool, now: Now) {
+        let is_named = |(id, attempt): &(Box<str>, u32)| {
+            **id == *target.event_id && (is_unexpected || target.attempt == Some(*attempt))
+        };
+        let is_late = |worker: &QueueWorker| worker.missed.as_ref().is_some_and(is_named);
+        while let Some(&id) = self.fleet.removals.keys().find(|id| self.fleet.workers.get(id).is_some_and(is_late)) {
+            self.note_life(id, now);
+        }
+    }
+
+    /// Counts a due delivery against its worker, if the worker let the lease run out.
+    pub(crate) fn note_overdue(&mut self, key: PendingKey, now: Now) {
+        let is_overdue =
+            |one: &&Pending| one.lease == QueueLease::Held && one.fails_at.is_due(now) && !one.is_interrupted;
+        let entry = self.subscriptions.get(&key.subscription).and_then(|entries| entries.get(key.sequence));
+        let Some(entry @ &Pending { worker: Some(id), .. }) = entry.filter(is_overdue) else { return };
+        let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
+        (worker.failures, worker.failed_at) = (worker.failures.saturating_add(1), Some(now));
+        if worker.last_active.is_none_or(|last| last.after(entry.policy().ack_timeout()) <= entry.fails_at) {
+            let (first, _) = worker.missed.get_or_insert_with(|| (entry.event_id.clone(), entry.attempts()));
+            worker.has_missed_several |= *first != entry.event_id;
+            self.fleet.removals.entry(id).or_insert((now.after(SILENCE_MAX), None));
+            self.change(key, |entry| entry.is_suspect = true);
+        }
+    }
+
+    /// Records that a worker's stream has ended without notice.
+    pub(crate) fn note_broken_stream(&mut self, worker: WorkerId) {
+        let failed = self.fleet.workers.get(&worker).filter(|one| !one.leases.is_empty() || one.failures > 0);
+        self.fleet.crashes = failed.map_or(self.fleet.crashes, |one| one.crashes.saturating_add(1));
+    }
+
+    /// Keeps a disconnected worker's leases for `grace`. Without one, they stay until they run out, and use no attempt.
+    pub(crate) fn await_return(&mut self, worker: WorkerId, grace: Option<Duration>, now: Now) {
+        self.fleet.removals.insert(worker, (grace.map_or(Deadline(0), |grace| now.after(grace)), grace));
+        for (_, key) in self.held_by(worker) {
+            self.change(key, |entry| match grace {
+                _ if entry.lease == QueueLease::Unconfirmed => {}
+                None => entry.is_interrupted = true,
+                // The worker may be unable to post until it is back, and then needs time to report progress.
+                Some(grace) => {
+                    entry.fails_at = entry.fails_at.max(now.after(grace + grace.min(entry.policy().ack_timeout())));
+                }
+            });
+        }
+    }
+
+    /// Handles a worker's new stream. `resumed` has the sorted sequences that it still holds, if it is the same
+    /// process. Returns the deliveries that it never received.
+    pub(crate) fn note_attach(&mut self, id: WorkerId, resumed: Option<&[u64]>, now: Now) -> Vec<PendingKey> {
+        self.fleet.removals.remove(&id);
+        let Some(worker) = self.fleet.workers.get_mut(&id) else {
+            if let (crashes @ 1.., None) = (self.fleet.crashes, resumed) {
+                self.fleet.workers.insert(id, QueueWorker { crashes, failed_at: Some(now), ..QueueWorker::default() });
+            }
+            return Vec::new();
+        };
+        (worker.missed, worker.has_missed_several) = (None, false);
+        if resumed.is_none() {
+            (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(1), Some(now));
+            (worker.first_task_at, worker.stays_from) = (None, None);
+        }
+        let mut lost = Vec::new();
+        for (_, key) in self.held_by(id) {
+            self.change(key, |entry| match resumed.map(|held| held.binary_search(&key.sequence).is_ok()) {
+                Some(true) => entry.confirm(),
+                Some(false) if entry.lease == QueueLease::Held => lost.push(key),
+                None if !entry.is_interrupted => (entry.lease, entry.is_suspect) = (QueueLease::Unconfirmed, true),
+                Some(false) | None => {}
+            });
+        }
+        lost
+    }
+
+    /// Forgets a worker, and returns the deliveries that it held.
+    pub(crate) fn remove_worker(&mut self, worker: WorkerId) -> Vec<PendingKey> {
+        self.fleet.removals.remove(&worker);
+        self.fleet.workers.remove(&worker).iter().flat_map(|worker| &worker.leases).map(|(_, key)| *key).collect()
+    }
+
+    /// Makes a leased delivery ready for any worker at once. If it may have started, that uses its attempt.
+    pub(crate) fn take_back(&mut self, key: PendingKey, why: Departure, now: Now) {
+        self.extend_timeout(key);
+        self.change(key, |entry| {
+            if why == Departure::Failure || entry.lease == QueueLease::Unconfirmed || !entry.is_in_flight(now) {
+                entry.fail(Nack { error: WORKER_FAILED.into(), retryable: true }, now);
+                entry.is_suspect = true;
+            } else {
+                (entry.lease, entry.is_interrupted) = (QueueLease::Ended, true);
+            }
+            if !entry.is_last() {
+                entry.fails_at = NEVER;
+            }
+        });
+    }
+}

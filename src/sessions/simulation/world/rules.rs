@@ -1,0 +1,326 @@
+//! Random fleets on several shared queues. After every step, the five rules of the scheduler are checked against what
+//! the workers saw, the database and the admin API.
+
+use serde_json::{Value, json};
+
+use super::World;
+use super::fleet::event;
+use crate::limits::Limits;
+use crate::protocol::simulation::socket::SimRequest;
+use crate::sessions::simulation::listener::Listener;
+
+const TASKS: usize = 40;
+const POISON: usize = 7;
+/// How long last attempts may wait after a worker's first task and first answer.
+const EXIT_MS: u64 = 3000;
+const UNLIMITED: usize = usize::MAX;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Conduct {
+    Fast,
+    Slow,
+    Frozen,
+    Rejects,
+    /// Crashes on every task, and returns under the same name.
+    Restarts,
+    /// Crashes on every task, and returns under a new name.
+    IsReplaced,
+    ExitsAfterOne,
+}
+
+const FAULTS: [Conduct; 5] =
+    [Conduct::Frozen, Conduct::Rejects, Conduct::Restarts, Conduct::IsReplaced, Conduct::ExitsAfterOne];
+
+#[derive(Debug, Default)]
+struct ModelTask {
+    queue: usize,
+    max_attempts: u64,
+    starts: u64,
+    /// The number of its latest attempt.
+    attempt: u64,
+    is_done: bool,
+    /// A worker crashed or froze while it held the task.
+    was_abandoned: bool,
+}
+
+struct RunningTask {
+    task: usize,
+    sequence: u64,
+    ends_at: u64,
+}
+
+struct ModelWorker {
+    conduct: Conduct,
+    name: String,
+    stream: Listener,
+    running: Vec<RunningTask>,
+    /// The times of this process's acks.
+    acks: Vec<u64>,
+    first_task_at: Option<u64>,
+    restarts: usize,
+}
+
+struct RuleCheck<'a> {
+    world: &'a mut World,
+    /// By queue.
+    prefetch: Vec<usize>,
+    workers: Vec<ModelWorker>,
+    tasks: Vec<ModelTask>,
+    has_poison: bool,
+}
+
+impl World {
+    /// Runs healthy workers beside one bad worker, one bad task, or all faults at once.
+    pub(in crate::sessions::simulation) fn check_scheduling_rules(&mut self) {
+        self.limits = Limits::default();
+        self.crash();
+        let (faults, has_poison) = match self.random.index(FAULTS.len() + 4) {
+            0 => (&FAULTS[..0], false),
+            1 | 2 => (&FAULTS[..0], true),
+            3 => (&FAULTS[..], true),
+            fault => (&FAULTS[fault - 4..=fault - 4], false),
+        };
+        // A task can survive a fault only if it has attempts left when the fault shows.
+        let attempts_min = match (faults, has_poison) {
+            ([], false) | ([_, _, ..], _) => 1,
+            ([] | [Conduct::Frozen | Conduct::Rejects], _) => 2,
+            ([_], _) => 3,
+        };
+        let mut check = RuleCheck::new(self, faults, has_poison);
+        for _ in 0..1000 {
+            check.step(attempts_min);
+            let pending = check.check_stored(faults.len() <= 1);
+            check.check_no_task_waits();
+            if pending == 0 && check.tasks.len() == TASKS {
+                return;
+            }
+        }
+        panic!("rule 4: some tasks never ended: {:?}", check.tasks);
+    }
+}
+
+impl<'a> RuleCheck<'a> {
+    fn new(world: &'a mut World, faults: &[Conduct], has_poison: bool) -> Self {
+        let prefetch: Vec<_> =
+            (0..=world.random.index(3)).map(|_| world.random.pick(&[1, 1, 2, 8, UNLIMITED])).collect();
+        eprintln!("prefetch {prefetch:?}, faults {faults:?}, poison {has_poison}");
+        for (queue, &prefetch) in prefetch.iter().enumerate() {
+            let options = json!({
+                "topic": queue.to_string(), "delivery_mode": "at_least_once", "distribution": "shared",
+                "prefetch": (prefetch != UNLIMITED).then_some(prefetch)
+            });
+            assert_eq!(world.send("fleet", &[event("subscription.requested", "s", options)]), 202);
+        }
+        let healthy: Vec<_> =
+            (0..=world.random.index(4)).map(|_| world.random.pick(&[Conduct::Fast, Conduct::Slow])).collect();
+        let start = |(index, &conduct)| {
+            let name = format!("{conduct:?}{index}");
+            let stream = world.open_stream(&name);
+            ModelWorker {
+                conduct,
+                name,
+                stream,
+                running: Vec::new(),
+                acks: Vec::new(),
+                first_task_at: None,
+                restarts: 0,
+            }
+        };
+        let workers = healthy.iter().chain(faults).enumerate().map(start).collect();
+        Self { world, prefetch, workers, tasks: Vec::new(), has_poison }
+    }
+
+    fn step(&mut self, attempts_min: u64) {
+        for _ in 0..self.world.random.index(8).min(TASKS - self.tasks.len()) {
+            self.submit(attempts_min);
+        }
+        (0..self.workers.len()).for_each(|worker| self.act(worker));
+        self.world.clock += self.world.random.below(4000);
+        self.world.catch_up();
+        self.receive();
+    }
+
+    /// Posts a task. Sometimes the first worker's connection breaks and loses what was sent on it.
+    fn submit(&mut self, attempts_min: u64) {
+        let queue = self.world.random.index(self.prefetch.len());
+        let max_attempts = attempts_min + self.world.random.below(3);
+        let mut task = event("task.submitted", &self.tasks.len().to_string(), json!({}));
+        task["topic"] = json!(queue.to_string());
+        task["delivery"] = json!({"retry": {"max_attempts": max_attempts}});
+        self.tasks.push(ModelTask { queue, max_attempts, ..ModelTask::default() });
+        assert_eq!(self.world.send("boss", &[task]), 202);
+        if self.world.random.chance(1, 10) {
+            let held: Vec<_> = self.workers[0].running.iter().map(|run| run.sequence.to_string()).collect();
+            self.reconnect(0, &format!("&resume={}", held.join(",")));
+            let newest = self.tasks.len() - 1;
+            assert!(
+                self.tasks[newest].attempt > 0 || self.ready().contains(&newest),
+                "rule 5: {newest} was not resent"
+            );
+        }
+        self.receive();
+    }
+
+    fn reconnect(&mut self, worker: usize, parameters: &str) {
+        let worker = &mut self.workers[worker];
+        eprintln!("{} ms: {}{parameters} connects", self.world.clock, worker.name);
+        let _unseen = self.world.machine.disconnect(worker.stream.at);
+        self.world.catch_up();
+        worker.stream = self.world.open_stream(&format!("{}{parameters}", worker.name));
+        self.receive();
+    }
+
+    fn crash(&mut self, index: usize, keeps_name: bool) {
+        let worker = &mut self.workers[index];
+        let held: Vec<_> = worker.running.drain(..).map(|run| run.task).collect();
+        held.iter().for_each(|task| self.tasks[*task].was_abandoned = true);
+        worker.acks.clear();
+        worker.first_task_at = None;
+        worker.restarts += 1;
+        if !keeps_name {
+            worker.name = format!("{:?}{index}-{}", worker.conduct, worker.restarts);
+        }
+        let has_attempts = |task: &usize| self.tasks[*task].attempt + 1 < self.tasks[*task].max_attempts;
+        let expects_resend = keeps_name && worker.restarts == 1 && held.iter().all(has_attempts);
+        self.reconnect(index, "");
+        let is_resent = |task: &usize| self.workers[index].running.iter().any(|run| run.task == *task);
+        assert!(!expects_resend || held.iter().all(is_resent), "rule 5: {held:?} were not resent");
+    }
+
+    fn act(&mut self, index: usize) {
+        let ModelWorker { conduct, ref running, .. } = self.workers[index];
+        let runs: Vec<_> = running.iter().map(|run| (run.task, run.ends_at)).collect();
+        let is_poisoned = self.has_poison && runs.iter().any(|(task, _)| *task == POISON);
+        for (task, ends_at) in runs {
+            match conduct {
+                Conduct::Frozen => self.tasks[task].was_abandoned = true,
+                Conduct::Rejects => self.answer(index, task, "event.rejected"),
+                Conduct::Restarts | Conduct::IsReplaced => return self.crash(index, conduct == Conduct::Restarts),
+                _ if is_poisoned => {
+                    let keeps_name = self.world.random.chance(1, 2);
+                    return self.crash(index, keeps_name);
+                }
+                Conduct::ExitsAfterOne => {
+                    self.answer(index, task, "event.acknowledged");
+                    return self.crash(index, false);
+                }
+                Conduct::Slow if ends_at > self.world.clock => self.post(index, task, "task.progress"),
+                Conduct::Fast | Conduct::Slow => self.answer(index, task, "event.acknowledged"),
+            }
+        }
+    }
+
+    fn answer(&mut self, worker: usize, task: usize, kind: &str) {
+        self.workers[worker].running.retain(|run| run.task != task);
+        self.post(worker, task, kind);
+        if kind == "event.acknowledged" {
+            self.tasks[task].is_done = true;
+            self.workers[worker].acks.push(self.world.clock);
+        }
+    }
+
+    fn post(&mut self, worker: usize, task: usize, kind: &str) {
+        let mut report =
+            event(kind, "r", json!({"worker_id": self.workers[worker].name, "attempt": self.tasks[task].attempt}));
+        report["causation_id"] = json!(task.to_string());
+        assert_eq!(self.world.send("fleet", &[report]), 202);
+        self.receive();
+    }
+
+    /// Starts every task that has arrived. Checks rule 2, and that no task overtakes an older one of any queue.
+    fn receive(&mut self) {
+        let mut first_attempts = Vec::new();
+        for (index, worker) in self.workers.iter_mut().enumerate() {
+            let Some(socket) = self.world.machine.socket(worker.stream.at) else { continue };
+            let messages = worker.stream.parse(&std::mem::take(&mut socket.received));
+            for message in messages.iter().filter(|message| message.kind == "task.submitted") {
+                let delivery = serde_json::from_str::<Value>(&message.data).unwrap()["delivery"].take();
+                let number: usize = message.id.parse().unwrap();
+                let task = &mut self.tasks[number];
+                (task.starts, task.attempt) = (task.starts + 1, delivery["attempt"].as_u64().unwrap());
+                eprintln!("{} ms: {} starts {number}: {task:?}", self.world.clock, worker.name);
+                assert!(task.starts == task.attempt && task.starts <= task.max_attempts && !task.is_done, "rule 2");
+                worker.first_task_at.get_or_insert(self.world.clock);
+                let ends_at = self.world.clock + self.world.random.pick(&[3000, 8000, 45_000]);
+                worker.running.push(RunningTask {
+                    task: number,
+                    sequence: delivery["sequence"].as_u64().unwrap(),
+                    ends_at,
+                });
+                first_attempts.extend((task.attempt == 1).then_some((index, number)));
+            }
+        }
+        for (worker, number) in first_attempts {
+            let mut older = self.tasks[..number].iter().filter(|task| task.attempt == 0 && task.max_attempts > 1);
+            let overtaken = older.find(|task| self.held(&self.workers[worker], task.queue) < self.prefetch[task.queue]);
+            assert!(overtaken.is_none(), "rule 4: {number} overtook {overtaken:?}");
+        }
+    }
+
+    fn held(&self, worker: &ModelWorker, queue: usize) -> usize {
+        worker.running.iter().filter(|run| self.tasks[run.task].queue == queue).count()
+    }
+
+    /// Checks rule 1, and rule 3 if there is at most one fault. Returns the number of pending tasks.
+    fn check_stored(&self, has_one_fault: bool) -> usize {
+        let [pending, dead] =
+            ["pending", "dead_letter"].map(|table| self.world.store.texts(&format!("SELECT event_id FROM {table}")));
+        for (number, task) in self.tasks.iter().enumerate() {
+            let [is_pending, is_dead] = [&pending, &dead].map(|ids| ids.contains(&number.to_string()));
+            assert!(task.is_done || is_pending || is_dead, "rule 1: {number} is lost");
+            assert!(!is_dead || task.starts == task.max_attempts, "{number} had attempts left");
+            assert!(!is_dead || !has_one_fault || (self.has_poison && number == POISON), "rule 3: {number} is dead");
+        }
+        pending.len()
+    }
+
+    /// Returns the tasks that are neither leased nor in their backoff.
+    fn ready(&mut self) -> Vec<usize> {
+        let at = self.world.connect(SimRequest::new("GET /aep/api/pending", ""));
+        self.world.catch_up();
+        let response = self.world.machine.socket(at).unwrap().answers.pop_front().unwrap();
+        let _unseen = self.world.machine.disconnect(at);
+        let list: Value = serde_json::from_slice(&response.body).unwrap();
+        let ready = list["records"].as_array().unwrap().iter().filter(|record| record["next_retry_at"].is_null());
+        ready.map(|record| record["event_id"].as_str().unwrap().parse().unwrap()).collect()
+    }
+
+    /// Checks rule 4, and that no worker exceeds its credit.
+    fn check_no_task_waits(&mut self) {
+        let (now, mut ready) = (self.world.clock, self.ready());
+        let before: Vec<_> = self.tasks.iter().map(|task| task.attempt).collect();
+        self.receive();
+        ready.retain(|number| self.tasks[*number].attempt == before[*number]);
+        let total = *self.prefetch.iter().max().unwrap();
+        for worker in self.workers.iter().filter(|worker| !FAULTS.contains(&worker.conduct)) {
+            assert!(worker.running.len() <= total);
+            assert!(self.prefetch.iter().enumerate().all(|(queue, limit)| self.held(worker, queue) <= *limit));
+            for &number in &ready {
+                let task = &self.tasks[number];
+                let has_room =
+                    worker.running.len() < total && self.held(worker, task.queue) < self.prefetch[task.queue];
+                assert!(
+                    !has_room || self.is_endangered(task, worker, now),
+                    "rule 4: {number} waits beside {}",
+                    worker.name
+                );
+            }
+        }
+    }
+
+    /// Returns whether rule 3 allows keeping a task from a worker that has room.
+    fn is_endangered(&self, task: &ModelTask, worker: &ModelWorker, now: u64) -> bool {
+        let is_last = task.attempt + 1 == task.max_attempts;
+        let mut abandoned = worker.running.iter().map(|run| &self.tasks[run.task]).filter(|other| other.was_abandoned);
+        let may_meet_poison =
+            task.was_abandoned && abandoned.any(|other| is_last || other.attempt == other.max_attempts);
+        let may_be_crash_loop = worker.restarts > 0 && worker.acks.is_empty() && (is_last || task.attempt > 0);
+        let may_exit = match worker.acks[..] {
+            [] => worker.first_task_at.is_some_and(|first| now <= first + EXIT_MS),
+            [first] => now <= first + EXIT_MS,
+            _ => false,
+        };
+        let may_be_busy = self.prefetch[task.queue] == UNLIMITED && !worker.running.is_empty();
+        may_meet_poison || may_be_crash_loop || (is_last && (may_exit || may_be_busy))
+    }
+}
