@@ -8,9 +8,6 @@
 //! Connection ids include a generation, so a late message cannot affect a newer connection. Frame text is moved or
 //! shared between cores, never copied.
 
-pub(super) mod notice;
-mod released;
-
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -111,7 +108,7 @@ impl SocketCommand {
     }
 }
 
-/// An inter-core message of the device relay. This enum is released, so new messages go in `DeviceNotice`.
+/// An inter-core message of the device relay. This enum is released and cannot gain variants.
 #[derive(Debug)]
 pub enum DeviceMail {
     /// Core → owner: a device wants to register.
@@ -157,9 +154,31 @@ impl Mail for DeviceMail {
         // The other messages are limited by the number of connections.
         match self {
             Self::Frame { text, .. } => text.len(),
-            Self::Tell(_, command) => self.notice().map_or_else(|| command.weight(), notice::DeviceNotice::weight),
+            Self::Tell(_, command) => command.weight(),
             Self::TellAll(_, _, text) => text.len(),
             _ => 0,
+        }
+    }
+
+    fn group(&self) -> Group {
+        DEVICES.group
+    }
+}
+
+/// The messages of [`DeviceMail`] that wait in a core's queue of output for its connections.
+#[derive(Debug)]
+pub(super) enum DeviceOutput {
+    Tell(ConnId, SocketCommand),
+    TellAll(UserId, Option<Address>, Arc<Vec<u8>>),
+    Respond(ConnId, Box<Response>),
+}
+
+impl Mail for DeviceOutput {
+    fn weight(&self) -> usize {
+        match self {
+            Self::Tell(_, command) => command.weight(),
+            Self::TellAll(_, _, text) => text.len(),
+            Self::Respond(..) => 0,
         }
     }
 

@@ -65,8 +65,7 @@ use error::DeviceClose;
 use frame::Sender;
 use frame::large::LargeFrame;
 use handshake::ClientHeaders;
-use mail::notice::DeviceNotice;
-use mail::{AccountRequest, Address, DeviceMail, OutgoingMail};
+use mail::{AccountRequest, Address, DeviceMail, DeviceOutput, OutgoingMail};
 use owner::AccountOwner;
 use questions::{PendingQuestion, Questions};
 use shared::DevicesShared;
@@ -119,7 +118,7 @@ pub struct Devices {
     /// Connections with a frame that is held back by backpressure.
     held: VecDeque<ConnId>,
     /// Output for this core's connections, in order.
-    inflow: Inflow<DeviceMail>,
+    inflow: Inflow<DeviceOutput>,
     outgoing: OutgoingMail,
     /// Scratch space for parsing frames.
     members: Vec<MemberSpan>,
@@ -193,12 +192,7 @@ impl Devices {
     }
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
-    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mut mail: DeviceMail) {
-        if mail.notice().is_some_and(|notice| notice.lane().is_ingest())
-            && let Some(notice) = mail.take_notice()
-        {
-            return self.on_notice(out, from, notice);
-        }
+    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
         let address = |conn| Address { core: from, conn };
         match mail {
             DeviceMail::Register(registration) => {
@@ -235,36 +229,31 @@ impl Devices {
                     self.outgoing.push_back((to.core, DeviceMail::Respond(to.conn, response)));
                 }
             }
-            DeviceMail::Tell(..) | DeviceMail::TellAll(..) | DeviceMail::Respond(..) => self.inflow.push(from, mail),
+            DeviceMail::Tell(conn, command) => self.inflow.push(from, DeviceOutput::Tell(conn, command)),
+            DeviceMail::TellAll(user, except, text) => {
+                self.inflow.push(from, DeviceOutput::TellAll(user, except, text))
+            }
+            DeviceMail::Respond(conn, response) => self.inflow.push(from, DeviceOutput::Respond(conn, response)),
         }
-    }
-
-    fn on_notice(&mut self, _out: &mut dyn Outbox, _from: CoreId, notice: DeviceNotice) {
-        match notice {}
     }
 
     /// Delivers queued output within the work budget. Stops and returns true if that produced outgoing messages.
     fn deliver_output(&mut self, out: &mut dyn Outbox) -> bool {
-        while let Some((from, mut mail, slice)) = self.inflow.take() {
+        while let Some((_, output, slice)) = self.inflow.take() {
             slice.spend(1);
-            match (mail.take_notice(), mail) {
-                (Some(notice), _) => {
-                    self.inflow.record_processed(notice.weight());
-                    self.on_notice(out, from, notice);
-                }
-                (None, DeviceMail::Tell(conn, command)) => {
+            match output {
+                DeviceOutput::Tell(conn, command) => {
                     let bytes = command.weight();
                     self.sockets.tell(out, conn, command);
                     self.inflow.record_processed(bytes);
                 }
-                (None, DeviceMail::TellAll(user, except, text)) => {
+                DeviceOutput::TellAll(user, except, text) => {
                     let except = except.filter(|except| except.core == self.core).map(|except| except.conn);
                     let told = self.sockets.tell_all(out, user, except, &text);
                     slice.spend(told);
                     self.inflow.record_processed(text.len());
                 }
-                (None, DeviceMail::Respond(conn, response)) => self.respond(out, conn, *response),
-                _ => debug_assert!(false, "this message should have been passed to the account's owner"),
+                DeviceOutput::Respond(conn, response) => self.respond(out, conn, *response),
             }
             if !self.outgoing.is_empty() {
                 return true;
@@ -363,9 +352,6 @@ impl Devices {
 
 /// Sends a message to another core through the ingest or the fan-out lane, depending on its kind.
 fn post(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
-    if let Some(lane) = mail.notice().map(DeviceNotice::lane) {
-        return lane.send(out, to, mail);
-    }
     match mail {
         DeviceMail::Frame { .. } => out.mail_ingest(to, mail),
         DeviceMail::Register(_) | DeviceMail::Leave { .. } | DeviceMail::Request(_) => {

@@ -15,7 +15,6 @@ use crate::base::time::{Deadline, Now};
 use crate::limits::{DeviceLimits, TIMER_TICK_MS};
 
 use super::frame::event::UpdateHead;
-use super::mail::notice::DeviceNotice;
 
 /// A shared counter of the bytes of updates in flight or queued. An update counts once, however many phones it is for.
 #[derive(Debug, Clone, Default)]
@@ -40,8 +39,6 @@ pub struct TimelineUpdate {
     order: (u64, u64),
     snapshot: Range<usize>,
     text: Vec<u8>,
-    /// Set only by `devices/mail/released.rs`, in an update that is for no phone.
-    notice: Option<DeviceNotice>,
 }
 
 impl TimelineUpdate {
@@ -50,20 +47,7 @@ impl TimelineUpdate {
     pub fn new(head: UpdateHead, text: Vec<u8>, counted: WaitingBytes) -> Self {
         let UpdateHead { session, thread, order, snapshot, .. } = head;
         counted.0.fetch_add(text.len(), Ordering::Relaxed);
-        Self { counted, account_bytes: None, session, thread, order, snapshot, text, notice: None }
-    }
-
-    pub(super) fn carrying(notice: Option<DeviceNotice>) -> Self {
-        let (counted, session, text) = Default::default();
-        Self { counted, account_bytes: None, session, thread: None, order: (0, 0), snapshot: 0..0, text, notice }
-    }
-
-    pub(super) const fn notice(&self) -> Option<&DeviceNotice> {
-        self.notice.as_ref()
-    }
-
-    pub(super) const fn take_notice(&mut self) -> Option<DeviceNotice> {
-        self.notice.take()
+        Self { counted, account_bytes: None, session, thread, order, snapshot, text }
     }
 
     /// Counts the update against its account's share until it is dropped.

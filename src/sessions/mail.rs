@@ -9,6 +9,7 @@
 //! A stream's switch from replay to live relies on the fan-out lane being FIFO: events sent live before the last page
 //! are in a page, and later ones arrive after it.
 
+pub(super) mod decoded;
 pub(super) mod notice;
 mod released;
 

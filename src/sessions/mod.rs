@@ -34,7 +34,9 @@ use std::sync::{Arc, LazyLock};
 use tracing::warn;
 
 use crate::base::time::Deadline;
-use crate::engine::service::{Admits, ConnId, CoreId, Ending, Group, Outbox, Post, Response, Undone, Verdict, Work};
+use crate::engine::service::{
+    Admits, ConnId, CoreId, Ending, Group, Mail, Outbox, Post, Response, Undone, Verdict, Work,
+};
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
 use crate::protocol::inflow::{Inflow, InflowLimits};
@@ -44,7 +46,7 @@ use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::SESSIONS;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
-use crate::store::{StoreAnswer, StoreHandle};
+use crate::store::StoreHandle;
 use crate::wire::http1::StreamFraming;
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
@@ -54,6 +56,7 @@ use admin::lists::{AdminList, ListAsk};
 use endpoints::{SessionEndpoint, SessionRoute};
 use event::EventReader;
 use intake::{Overflow, PostIntake};
+use mail::decoded::{DecodedMail, ForClients, ForOwner, WeighedMessage};
 use mail::notice::{SessionNotice, StreamOptions};
 use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail};
 use owner::SessionOwner;
@@ -76,9 +79,9 @@ pub struct Sessions {
     owner: SessionOwner,
     streams: Streams,
     admin: Admin,
-    for_owner: Inflow<SessionMail>,
+    for_owner: Inflow<WeighedMessage<ForOwner>>,
     /// Unprocessed messages for this core's streams, POSTs and admin requests.
-    for_clients: Inflow<SessionMail>,
+    for_clients: Inflow<WeighedMessage<ForClients>>,
     sent: Outbound,
 }
 
@@ -113,25 +116,12 @@ impl Sessions {
         }
     }
 
-    /// Handles a notice that has reached the front of the owner's or the clients' queue.
-    fn on_notice(&mut self, _out: &mut dyn Outbox, from: CoreId, notice: SessionNotice) {
-        match notice {
-            SessionNotice::Options { conn, options } => self.owner.note_options(from, conn, options),
-            SessionNotice::Dismissed { conn, session } => self.owner.note_dismissed(from, conn, session),
-        }
-    }
-
-    fn run_owner(&mut self, out: &mut dyn Outbox, at: Moment) {
-        while let Some((from, mut mail, slice)) = self.for_owner.take() {
-            if let Some(notice) = mail.take_notice() {
-                slice.spend(1);
-                self.on_notice(out, from, notice);
-                continue;
-            }
-            let rest = self.owner.take(at, &mut self.sent, from, mail);
+    fn run_owner(&mut self, at: Moment) {
+        while let Some((from, WeighedMessage(message, weight), slice)) = self.for_owner.take() {
+            let rest = self.owner.handle(at, &mut self.sent, from, message);
             slice.spend(1 + self.owner.spent());
             if let Some(rest) = rest {
-                self.for_owner.put_back(from, rest);
+                self.for_owner.put_back(from, WeighedMessage(rest, weight));
                 return;
             }
         }
@@ -139,44 +129,39 @@ impl Sessions {
 
     /// Handles messages for this core's clients, up to this iteration's work limit.
     fn run_clients(&mut self, out: &mut dyn Outbox) {
-        while let Some((from, mut mail, slice)) = self.for_clients.take() {
+        while let Some((from, WeighedMessage(message, _), slice)) = self.for_clients.take() {
             slice.spend(1);
-            if let Some(notice) = mail.take_notice() {
-                self.on_notice(out, from, notice);
-                continue;
-            }
-            match mail {
-                SessionMail::Live { session, text, is_paced } => {
+            match message {
+                ForClients::Live { session, text, is_paced } => {
                     slice.spend(self.streams.hear(out, from, session, &text));
                     if is_paced {
                         self.streams.pace(out, &mut self.sent, from, session);
                     }
                 }
-                SessionMail::Page { conn, page } => self.streams.read(out, conn, page),
-                SessionMail::Attached { conn, attached: Ok(to) } => {
+                ForClients::Page { conn, page } => self.streams.read(out, conn, page),
+                ForClients::Attached { conn, attached: Ok(to) } => {
                     self.streams.attach(out, &mut self.sent, from, conn, to);
                 }
-                SessionMail::Attached { conn, attached: Err(refusal) } => {
+                ForClients::Attached { conn, attached: Err(refusal) } => {
                     if self.streams.refuse(conn) {
                         out.respond(conn, error::refusal(refusal.status, refusal.message));
                     }
                 }
-                SessionMail::Heartbeat { session, interval } => {
+                ForClients::Heartbeat { session, interval } => {
                     slice.spend(self.streams.set_heartbeat(out, from, session, interval));
                 }
-                SessionMail::Pause { session, from: place } => {
+                ForClients::Pause { session, from: place } => {
                     self.streams.pause(out, &mut self.sent, from, session, place)
                 }
-                SessionMail::Stream { conn, order } => self.streams.apply_order(out, &mut self.sent, conn, order),
-                SessionMail::Over { session } => self.streams.end(out, from, session),
-                SessionMail::Posted { post, outcome } => respond(out, self.intake.on_posted(post, outcome)),
-                SessionMail::Stored { post: Some(post), failed } => respond(out, self.intake.on_stored(post, failed)),
-                SessionMail::Stored { post: None, .. } => self.owner.on_heard(),
-                SessionMail::Part(part) => respond(out, self.admin.on_part(&mut self.sent, part)),
-                SessionMail::Store(StoreAnswer::Answered { token, found }) => {
+                ForClients::Stream { conn, order } => self.streams.apply_order(out, &mut self.sent, conn, order),
+                ForClients::Over { session } => self.streams.end(out, from, session),
+                ForClients::Posted { post, outcome } => respond(out, self.intake.on_posted(post, outcome)),
+                ForClients::Stored { post: Some(post), failed } => respond(out, self.intake.on_stored(post, failed)),
+                ForClients::Stored { post: None, .. } => self.owner.on_heard(),
+                ForClients::Part(part) => respond(out, self.admin.on_part(&mut self.sent, part)),
+                ForClients::Found { token, found } => {
                     respond(out, self.admin.on_found(token, found));
                 }
-                _ => debug_assert!(false, "the message was passed to the wrong handler"),
             }
         }
     }
@@ -354,12 +339,11 @@ impl Protocol for Sessions {
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<SessionMail>, from: CoreId, mail: SessionMail) {
-        let is_for_owner = match &mail {
-            SessionMail::Store(StoreAnswer::Answered { token, .. }) => *token < admin::FIRST_TOKEN,
-            SessionMail::Store(_) | SessionMail::Ask(_) | SessionMail::Routed(_) => true,
-            _ => mail.lane().is_ingest(),
-        };
-        if is_for_owner { &mut self.for_owner } else { &mut self.for_clients }.push(from, mail);
+        let weight = mail.weight();
+        match mail.decode() {
+            DecodedMail::Owner(message) => self.for_owner.push(from, WeighedMessage(message, weight)),
+            DecodedMail::Clients(message) => self.for_clients.push(from, WeighedMessage(message, weight)),
+        }
         self.report_backlog(out.outbox());
     }
 
@@ -392,7 +376,7 @@ impl Protocol for Sessions {
         }
         let waits = self.hand_over(out);
         self.owner.set_reconnect_time(out.out().extra_limits().session_reconnect_time);
-        self.run_owner(out.outbox(), at);
+        self.run_owner(at);
         self.advance_deletions(out.outbox());
         let work = self.owner.run(at, &mut self.sent);
         self.admin.go_on(&mut self.sent);

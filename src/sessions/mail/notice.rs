@@ -13,7 +13,7 @@ pub(crate) struct StreamOptions {
     pub(crate) resumed: Option<Vec<u64>>,
 }
 
-/// A message between cores. `into()` makes it a `SessionMail`, which is sent and queued in order with all others.
+/// A message for an owner. `into()` makes it a `SessionMail`, which is sent and queued in order with all others.
 #[derive(Debug)]
 pub(in crate::sessions) enum SessionNotice {
     /// Core → owner: a stream's options. Precedes `SessionMail::Attach`.
@@ -23,8 +23,6 @@ pub(in crate::sessions) enum SessionNotice {
 }
 
 impl SessionNotice {
-    /// Returns the notice's lane. A notice in the ingest lane then waits in the owner's queue, and any other in the
-    /// clients' queue.
     pub(in crate::sessions) const fn lane(&self) -> SendLane {
         match self {
             Self::Options { .. } | Self::Dismissed { .. } => SendLane::IngestReserved,

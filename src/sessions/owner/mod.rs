@@ -45,7 +45,8 @@ use crate::protocol::moment::Moment;
 use crate::store::{StoreAnswer, StoreHandle};
 
 use super::admin::questions::AdminPart;
-use super::mail::notice::StreamOptions;
+use super::mail::decoded::{DecodedMail, ForOwner};
+use super::mail::notice::{SessionNotice, StreamOptions};
 use super::mail::{Attach, Attached, Outbound, PostRefusal, SessionMail, SessionRef};
 use super::pending::fleet::Departure;
 use super::shared::SessionsShared;
@@ -124,8 +125,13 @@ impl SessionOwner {
         &mut self.desk
     }
 
-    /// Handles a message. Returns any unfinished rest, which must be handled first in the next iteration.
+    /// Handles a message for an owner. Returns any unfinished rest, which must be handled first in the next iteration.
     pub fn take(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: SessionMail) -> Option<SessionMail> {
+        let DecodedMail::Owner(message) = mail.decode() else { return None };
+        self.handle(at, sent, from, message).map(SessionMail::from)
+    }
+
+    pub(super) fn handle(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: ForOwner) -> Option<ForOwner> {
         self.desk.spent = 0;
         self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.desk, at));
         if self.fanout.is_some() {
@@ -133,22 +139,25 @@ impl SessionOwner {
         }
         let mut rest = None;
         match mail {
-            SessionMail::Post(part) => rest = self.post(at, sent, from, part).map(SessionMail::Post),
-            SessionMail::Routed(routed) => rest = self.take_routed(at, sent, routed).map(SessionMail::Routed),
-            SessionMail::Attach(wanted) => self.attach(at, sent, from, *wanted),
-            SessionMail::ReadOn { conn, session, from: place } => {
+            ForOwner::Post(part) => rest = self.post(at, sent, from, part).map(ForOwner::Post),
+            ForOwner::Routed(routed) => rest = self.take_routed(at, sent, routed).map(ForOwner::Routed),
+            ForOwner::Attach(wanted) => self.attach(at, sent, from, *wanted),
+            ForOwner::ReadOn { conn, session, from: place } => {
                 self.read_on(at, sent, LogReader::go_on(session, (from, conn), place));
             }
-            SessionMail::Taken { session } => {
+            ForOwner::Taken { session } => {
                 self.replays.iter_mut().for_each(|replay| replay.on_taken(session, from));
                 if let Some(open) = self.desk.book.get_mut(session) {
                     open.viewers.confirm(from);
                 }
             }
-            SessionMail::Detach { conn, session } => self.detach(at, from, conn, session),
-            SessionMail::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
-            SessionMail::Store(answer) => self.on_store_answer(at, sent, answer),
-            _ => debug_assert!(false, "the message was passed to the wrong handler"),
+            ForOwner::Detach { conn, session } => self.detach(at, from, conn, session),
+            ForOwner::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
+            ForOwner::Store(answer) => self.on_store_answer(at, sent, answer),
+            ForOwner::Notice(SessionNotice::Options { conn, options }) => {
+                _ = self.stream_options.insert((from, conn), options)
+            }
+            ForOwner::Notice(SessionNotice::Dismissed { conn, session }) => self.note_dismissed(from, conn, session),
         }
         self.route_announcements(at, sent);
         self.is_mid_message = rest.is_some() && self.fanout.is_none();
@@ -170,13 +179,8 @@ impl SessionOwner {
         std::mem::take(&mut self.deletion_results)
     }
 
-    /// Records the options of a stream whose request to attach follows.
-    pub(super) fn note_options(&mut self, core: CoreId, conn: ConnId, options: StreamOptions) {
-        self.stream_options.insert((core, conn), options);
-    }
-
     /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
-    pub(super) fn note_dismissed(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
+    fn note_dismissed(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
         if let Some(viewer) = self.desk.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
             viewer.is_dismissed = true;
         }
