@@ -31,6 +31,7 @@ HEADERS = {"Content-Type": "application/x-ndjson"}
 if token := os.environ.get("AEP_TOKEN"):
     HEADERS["Authorization"] = f"Bearer {token}"
 SUBSCRIPTION = {
+    "queue": "tasks",  # With a name, the filter can change and the backlog stays.
     "types": "task.submitted",
     "delivery_mode": "at_least_once",
     "distribution": "shared",

@@ -187,3 +187,18 @@ fn a_worker_that_rejects_every_task_makes_no_dead_letter() {
     wait_until("all tasks end", || fleet.server.stat("pending") == 0);
     assert_eq!((fleet.server.stat("acknowledged"), fleet.server.stat("deadLettered")), (100, 0));
 }
+
+#[test]
+fn a_deploy_that_adds_a_type_to_the_filter_runs_every_task_once() {
+    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    fleet.add_worker();
+    let mut tasks = jobs("long", 5);
+    fleet.server.submit(&tasks);
+    fleet.add_variant("wider");
+    wait_until("the filter changes", || fleet.server.subscriptions()[0]["filter"]["types"].is_array());
+    tasks.extend([job("later"), with(job("call"), "type", "tool.call.requested")]);
+    fleet.server.submit(&tasks[6..]);
+    fleet.finish_long_tasks();
+    fleet.expect_each_once(&tasks);
+    assert_eq!(fleet.server.subscriptions().len(), 1);
+}

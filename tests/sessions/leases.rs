@@ -276,3 +276,35 @@ fn a_named_worker_keeps_its_lease_across_a_restart_and_a_new_stream() {
     drop(holder);
     expect_attempt(&mut other, &tasks[0], 2);
 }
+
+#[test]
+fn a_named_queue_keeps_its_id_backlog_and_dead_letters_when_its_filter_changes() {
+    let mut server = Server::start(|options| _ = options.token("sesame"));
+    let mut stream = Stream::first(&server, "s");
+    let jobs = with(prefetch(1), "queue", "jobs");
+    // Workers of an earlier version, which give no name, reconnect during the deploy.
+    let ids = [prefetch(1), jobs.clone(), prefetch(1)].map(|filter| server.subscribe("s", &mut stream, filter));
+    for (member, value) in [("queue", json!(7)), ("queue", json!("")), ("delivery_mode", json!("replayable"))] {
+        server.enrol("s", with(jobs.clone(), member, value));
+        assert!(
+            stream.event("subscription.rejected")["payload"]["error"]["message"].as_str().unwrap().starts_with("queue")
+        );
+    }
+    let tasks = [task(), task(), task()];
+    server.submit(&tasks);
+    server.accept("s", &[nack(&expect_attempt(&mut stream, &tasks[0], 1), false)]);
+    server.enrol("s", with(jobs, "types", "tool.call.requested"));
+    let mut resumed = Stream::resume(&server, "s", "unknown");
+    expect_attempt(&mut resumed, &tasks[2], 1);
+    wait_until("the dead letter is stored", || server.stat("deadLettered") == 1);
+    for count in [3, 4] {
+        server.submit(&[task(), event("tool.call.requested", json!({}))]);
+        assert_eq!(pending(&server, "subscription_id"), vec![&*ids[0]; count]);
+        server.crash_into(|options| _ = options.token("sesame"));
+    }
+    let letter = server.get("/aep/api/dlq").json()["records"][0]["id"].take();
+    assert_eq!(
+        server.request("POST", &format!("/aep/api/dlq/{}/redrive", letter.as_str().unwrap()), &[], b"").status,
+        202
+    );
+}

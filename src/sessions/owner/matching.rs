@@ -10,8 +10,8 @@ use crate::engine::service::CoreId;
 use super::book::SessionBook;
 use super::book::listing::TenantIndex;
 use crate::sessions::event::{EventMember, SessionEvent};
-use crate::sessions::filter::Subject;
 use crate::sessions::filter::index::FilterIndex;
+use crate::sessions::filter::{SessionFilter, Subject};
 use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::shared::SessionsShared;
@@ -82,6 +82,13 @@ impl Subscribers {
         if self.index.is_empty() {
             self.shared.subscribing.set(self.core, false);
         }
+    }
+
+    /// Replaces a subscription's filter. Other cores keep sending their events to this one meanwhile.
+    pub(crate) fn refilter(&mut self, of: SubscriptionRef, current: &mut SessionFilter, new: SessionFilter) {
+        self.index.remove(current, of);
+        self.index.insert(&new, of);
+        *current = new;
     }
 
     /// Adds all ids of a subscription to the index, or removes them.

@@ -99,7 +99,8 @@ fn subscription_of(desk: &Desk, letter: &DeadLetterRow, event: &SessionEvent) ->
     let session = desk.book.find_exact(&name)?;
     let subscriptions = desk.book.get(session)?.subscriptions.iter();
     let alive = subscriptions.filter(|(_, known)| !known.is_over && known.mode.is_tracked());
-    let matching = alive.filter(|(_, known)| known.filter.matches(&subject(event)));
+    let matching =
+        alive.filter(|(_, known)| *known.id == *letter.subscription_id || known.filter.matches(&subject(event)));
     let (&number, known) = matching.min_by_key(|(_, known)| *known.id != *letter.subscription_id)?;
     Some(Matched { by: SubscriptionRef { session, number }, mode: known.mode })
 }

@@ -20,6 +20,7 @@ use super::replays::LogReplay;
 use super::routing;
 use crate::protocol::moment::{Moment, date_time, milliseconds};
 use crate::sessions::announce;
+use crate::sessions::endpoints::{NAME_BYTES_MAX, is_name};
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::filter::SessionFilter;
@@ -56,7 +57,9 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
     if let Some(number) = wanted.existing {
         let end = session.log.next();
         if !wanted.is_unchanged {
-            updates::update(desk, at, SubscriptionRef { session: of, number }, event);
+            let subscription = SubscriptionRef { session: of, number };
+            desk.subscribers.refilter(subscription, &mut session.subscriptions.get_mut(&number)?.filter, wanted.filter);
+            updates::update(desk, at, subscription, event);
         }
         desk.ledger.wait(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
         return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, end));
@@ -147,9 +150,9 @@ struct SessionSubscriptionSpec {
     /// The sequence that `from_cursor` names.
     after: Option<u64>,
     options: DeliveryOptions,
-    /// The number of the session's subscription with the same filter and mode.
+    /// The number of the session's subscription with the same name, or else the same filter and mode.
     existing: Option<u32>,
-    /// Whether that subscription also has the same options.
+    /// Whether the request leaves that subscription as it is.
     is_unchanged: bool,
 }
 
@@ -169,15 +172,38 @@ fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<Sess
     };
     let options = read_options(payload, mode, false)?;
     let after = payload.present("from_cursor").map(|cursor| replay_start(session, cursor, mode)).transpose()?;
+    let name = queue_name(payload.text);
+    if name.is_none() && payload.present("queue").is_some() {
+        return Err(rejected(
+            format!("queue must be a string of 1 to {NAME_BYTES_MAX} bytes without control characters").into(),
+        ));
+    }
+    let candidates = session.subscriptions.iter().filter(|(_, one)| !one.is_over).filter_map(|(&number, known)| {
+        let is_alike = known.mode == mode && known.filter == filter;
+        let differs = || !is_alike || stored_options(&known.posted, mode) != options;
+        let known_name = (is_alike || name.is_some()).then(|| queue_name(&known.posted))?;
+        match (&name, known_name) {
+            (Some(name), Some(known_name)) => (*name == known_name).then(|| (false, differs(), number)),
+            (None, None) => Some((false, differs(), number)),
+            // A request can give a subscription its name. A request without the name cannot change it afterwards.
+            (Some(_), None) | (None, Some(_)) => is_alike.then_some((true, name.is_some(), number)),
+        }
+    });
     // Earlier versions created a second subscription for other options, so there may be several.
-    let alike =
-        session.subscriptions.iter().filter(|(_, one)| one.mode == mode && one.filter == filter && !one.is_over);
-    let best = alike.map(|(&number, known)| (stored_options(&known.posted, mode) != options, number)).min();
-    let (existing, is_unchanged) = (best.map(|(_, number)| number), best.is_some_and(|(differs, _)| !differs));
+    let best = candidates.min();
+    let (existing, is_unchanged) = (best.map(|(.., number)| number), best.is_some_and(|(_, differs, _)| !differs));
+    if existing.and_then(|number| session.subscriptions.get(&number)).is_some_and(|known| known.mode != mode) {
+        return Err(rejected("queue: this queue has another delivery_mode; use that mode or another name".into()));
+    }
     if existing.is_none() && session.subscriptions.len() >= most {
         return Err(rejected(format!("the session has reached its limit of {most} subscriptions; cancel one").into()));
     }
     Ok(SessionSubscriptionSpec { filter, mode, after, options, existing, is_unchanged })
+}
+
+/// Returns the valid queue name in a request's payload.
+fn queue_name(posted: &str) -> Option<Cow<'_, str>> {
+    value_at(posted, 0)?.present("queue")?.string().filter(|name| is_name(name))
 }
 
 pub(crate) fn stored_options(posted: &str, mode: DeliveryMode) -> DeliveryOptions {
@@ -211,7 +237,8 @@ fn read_options(payload: Value<'_>, mode: DeliveryMode, is_stored: bool) -> Resu
         (false, _) => max_in_flight.into_iter().chain(prefetch).min(),
     };
     let prefetch = prefetch.unwrap_or(usize::MAX);
-    let queue = max_in_flight.map(|max_in_flight| QueueOptions { max_in_flight, prefetch, is_shared });
+    let is_named = queue_name(payload.text).is_some();
+    let queue = max_in_flight.map(|max_in_flight| QueueOptions { max_in_flight, prefetch, is_shared, is_named });
     if queue.is_some() && !mode.is_tracked() {
         let message = "max_in_flight, prefetch and distribution need delivery_mode at_least_once or replayable";
         return Err(rejected(message.into()));

@@ -21,11 +21,13 @@ pub(crate) struct QueueOptions {
     /// The most deliveries of this queue that one stream may hold, or `usize::MAX`.
     pub(crate) prefetch: usize,
     pub(crate) is_shared: bool,
+    /// Whether it has a name, so that its filter may have changed.
+    pub(crate) is_named: bool,
 }
 
 impl QueueOptions {
     /// A queue that sends everything to every stream at once.
-    const UNLIMITED: Self = Self { max_in_flight: usize::MAX, prefetch: usize::MAX, is_shared: false };
+    const UNLIMITED: Self = Self { max_in_flight: usize::MAX, prefetch: usize::MAX, is_shared: false, is_named: false };
 }
 
 /// The options of a subscription that a repeated request can change.

@@ -46,5 +46,6 @@ pub(crate) fn is_queued(session: &OpenSession, event: &SessionEvent) -> bool {
     }
     let subject = subject(event);
     let tracked = session.subscriptions.iter().filter(|(_, one)| one.mode.is_tracked() && one.filter.matches(&subject));
-    tracked.map(|(number, _)| queues.options(*number).is_some()).reduce(|all, one| all && one).unwrap_or(false)
+    let has_named = || session.subscriptions.keys().any(|one| queues.options(*one).is_some_and(|queue| queue.is_named));
+    tracked.map(|(number, _)| queues.options(*number).is_some()).reduce(|all, one| all && one).unwrap_or_else(has_named)
 }

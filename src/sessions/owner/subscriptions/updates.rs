@@ -2,14 +2,14 @@
 //!
 //! A client may change `max_in_flight` or `distribution` by subscribing again and cancelling the first id. So each set
 //! of options has its own id, and the earlier requests are kept as *superseded* ones. The subscription ends only when
-//! its last request is cancelled. Clients that set `prefetch` or `ack_timeout_ms` expect a single id instead.
+//! its last request is cancelled. Clients that set `queue`, `prefetch` or `ack_timeout_ms` expect a single id.
 //!
 //! A superseded request is stored as a subscription row with the mode [`SUPERSEDED`], and with its subscription's
 //! number in `last_sequence`.
 
 use std::borrow::Cow;
 
-use super::{named, stored_options};
+use super::{named, queue_name, stored_options};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
@@ -31,7 +31,7 @@ pub(super) fn update(desk: &mut Desk, at: Moment, of: SubscriptionRef, request: 
     let posted = request.payload().text;
     let Some(session) = desk.book.get(of.session) else { return };
     let Some(known) = session.subscriptions.get(&of.number) else { return };
-    let id = if expects_one_id(posted) && expects_one_id(&known.posted) {
+    let id = if queue_name(posted).is_some() || (expects_one_id(posted) && expects_one_id(&known.posted)) {
         known.id.clone()
     } else {
         let earlier = find_superseded(session, of.number, posted).and_then(|index| remove(desk, of.session, index));
@@ -110,8 +110,9 @@ pub(super) fn find_superseded(session: &OpenSession, number: u32, posted: &str) 
 }
 
 fn expects_one_id(posted: &str) -> bool {
-    value_at(posted, 0)
-        .is_some_and(|payload| payload.present("prefetch").or(payload.present("ack_timeout_ms")).is_some())
+    value_at(posted, 0).is_some_and(|payload| {
+        ["queue", "prefetch", "ack_timeout_ms"].iter().any(|name| payload.present(name).is_some())
+    })
 }
 
 /// Makes `request` the current one of its subscription. Returns the request that it replaces.
