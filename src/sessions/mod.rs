@@ -379,6 +379,10 @@ impl Protocol for Sessions {
         self.run_owner(at);
         self.advance_deletions(out.outbox());
         let work = self.owner.run(at, &mut self.sent);
+        out.outbox()
+            .extra_metrics()
+            .session_oldest_waiting_seconds
+            .set_start(self.owner.desk().book.waiting_since_ms());
         self.admin.go_on(&mut self.sent);
         self.send_messages(out);
         self.for_owner.begin_turn();
@@ -505,6 +509,7 @@ impl Leasable for Sessions {
     }
 
     fn end_connections(&mut self, out: &mut dyn Outbox) {
+        out.extra_metrics().session_oldest_waiting_seconds.set_start(None);
         let attaching = self.streams.abandon(out);
         for conn in attaching.into_iter().chain(self.intake.abandon()).chain(self.admin.abandon()) {
             out.respond(conn, Self::unavailable(LEASE_LOST));

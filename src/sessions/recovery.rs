@@ -3,7 +3,7 @@
 //! Only streams and the logs in memory are lost. After a clean stop, a log continues with its next sequence. After a
 //! crash, it skips every sequence that may have been used.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -78,9 +78,13 @@ pub(crate) fn recover_at<E>(
         superseded.into_iter().for_each(|row| updates::restore(owner.desk(), of, row));
         owners.insert(incarnation, (core, of));
     }
+    let arrivals: BTreeMap<_, _> =
+        state.arrivals.iter().map(|row| ((row.session, row.last_sequence), row.last_arrived_at_ms)).collect();
     each_pending(&mut |row| {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            restore_delivery(cores[core].owner.desk(), of, row, at);
+            let arrival = arrivals.range((row.session, row.sequence)..=(row.session, u64::MAX)).next();
+            let arrived_ms = arrival.map_or(milliseconds(at.time), |(_, ms)| *ms);
+            restore_delivery(cores[core].owner.desk(), of, row, arrived_ms, at);
         }
     })?;
     for row in state.leases {
@@ -232,14 +236,14 @@ fn restore_subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, a
     desk.subscribers.enter(&desk.book, SubscriptionRef { session: of, number: row.number });
 }
 
-fn restore_delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, at: Moment) {
+fn restore_delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, arrived_ms: u64, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);
     let expires_at = row.expires_at_ms.map(|wall_ms| deadline(wall_ms, at));
     let policy = row.policy.map_or_else(RetryPolicy::default, policy);
     let pending = Pending::new(&row.event_id, policy, expires_at, row.previous_sequence);
-    let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(0), at.now).interrupted();
+    let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(arrived_ms), at.now).interrupted();
     session.deliveries.track(PendingKey { sequence: row.sequence, subscription: row.subscription }, pending);
 }
 

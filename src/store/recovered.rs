@@ -21,9 +21,12 @@ pub(crate) struct RecoveredState {
     pub(crate) recent: Vec<RecentEventsRow>,
     /// In order of sequence.
     pub(crate) history: Vec<HistorySpanRow>,
+    /// The events that wait for their first attempt, by the second in which they arrived.
+    pub(crate) arrivals: Vec<HistorySpanRow>,
 }
 
-/// Up to 16,384 events of a replayable log that arrived in the same quarter of an hour.
+/// Events of a session that arrived at about the same time. For a replayable log, these are up to 16,384 events of the
+/// same quarter of an hour.
 #[derive(Debug)]
 pub(crate) struct HistorySpanRow {
     pub(crate) session: u64,

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, ack, event, nack, on_cores, task, task_with, tracked, with};
+use crate::support::wait_until;
 
 fn attempts(server: &Server) -> Vec<Value> {
     crate::leases::pending(server, "attempts")
@@ -66,4 +67,23 @@ fn shared_workers_split_the_tasks_and_take_over_from_each_other() {
         server.accept("s", &mark);
         [&mut second, &mut third].into_iter().for_each(|stream| stream.expect(&mark));
     });
+}
+
+#[test]
+fn the_age_of_the_oldest_waiting_task_survives_a_restart_and_ends_when_it_is_sent() {
+    let mut server = Server::start(|options| _ = options.env("AEP_CORES", 4));
+    let age = |server: &Server| server.metric("session_oldest_waiting_seconds", "");
+    let sessions = ["a", "b", "c", "d", "e", "f"];
+    sessions.iter().for_each(|session| server.enrol(session, with(tracked(), "prefetch", 1)));
+    assert_eq!(age(&server), 0);
+    let (start, tasks) = (std::time::Instant::now(), [task()]);
+    server.submit(&tasks);
+    wait_until("the task ages", || age(&server) >= 2);
+    assert!(age(&server) <= start.elapsed().as_secs() + 1, "the ages of the cores must not add up");
+    server.crash();
+    server.open("a");
+    assert!(age(&server) >= 2);
+    let mut streams = sessions.map(|session| Stream::open(&server, session));
+    streams.iter_mut().for_each(|stream| stream.expect_tasks(&tasks));
+    wait_until("no task waits", || age(&server) == 0);
 }

@@ -239,13 +239,13 @@ fn encode_row<S>(
     Ok(())
 }
 
-/// Sums each of the row's samples over all sets.
+/// Combines each of the row's samples over all sets.
 fn sum<S>(row: &MetricRow<S>, sets: &[Arc<S>]) -> Vec<Sample> {
-    let mut sets = sets.iter().map(|set| (row.value)(set).samples());
-    let mut total = sets.next().unwrap_or_default();
-    for samples in sets {
-        for (sum, sample) in total.iter_mut().zip(samples) {
-            sum.value = sum.value.wrapping_add(sample.value);
+    let mut values = sets.iter().map(|set| (row.value)(set));
+    let mut total = values.next().map(|value| value.samples()).unwrap_or_default();
+    for value in values {
+        for (sum, sample) in total.iter_mut().zip(value.samples()) {
+            sum.value = value.combine(sum.value, sample.value);
         }
     }
     total

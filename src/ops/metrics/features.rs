@@ -4,6 +4,7 @@
 
 use std::sync::LazyLock;
 
+use super::value::AgeGauge;
 use super::{Counter, Counters, Gauge, Gauges, MetricRow, StatusClass};
 
 table! {
@@ -51,6 +52,8 @@ table! {
 
     /// Posted events that were rejected because every matching tracked subscription was full.
     session_queue_full: Counter,
+    /// Age of the oldest task that waits for a worker in any work queue, or 0 if none waits.
+    session_oldest_waiting_seconds: AgeGauge,
 
     /// 1 for the role that this relay has on its store's lease. Both values are 0 on a relay without a lease.
     lease_role: Gauges<roles::LeaseRole>,

@@ -215,6 +215,38 @@ pub(super) struct Sample {
 pub(super) trait MetricValue {
     fn kind(&self) -> MetricKind;
     fn samples(&self) -> Vec<Sample>;
+
+    /// Combines the values of two threads.
+    fn combine(&self, one: u64, other: u64) -> u64 {
+        one.wrapping_add(other)
+    }
+}
+
+/// The seconds since a point in time. The highest value of all threads is reported.
+#[derive(Debug, Default)]
+pub(crate) struct AgeGauge(Gauge);
+
+impl AgeGauge {
+    /// Sets the point in time, in Unix milliseconds. Without one, the age is 0.
+    pub(crate) fn set_start(&self, start_ms: Option<u64>) {
+        self.0.set(start_ms.unwrap_or(0));
+    }
+}
+
+impl MetricValue for AgeGauge {
+    fn kind(&self) -> MetricKind {
+        MetricKind::Gauge
+    }
+
+    fn samples(&self) -> Vec<Sample> {
+        let start_ms = Some(self.0.value()).filter(|start_ms| *start_ms > 0);
+        let age_ms = start_ms.map_or(0, |start_ms| crate::ops::clock::now_ms().saturating_sub(start_ms));
+        vec![Sample { labels: Vec::new(), value: age_ms / 1000 }]
+    }
+
+    fn combine(&self, one: u64, other: u64) -> u64 {
+        one.max(other)
+    }
 }
 
 impl MetricValue for Counter {

@@ -21,7 +21,7 @@ use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::matching::subject;
 use super::routing::{self, expires_at};
-use crate::protocol::moment::Moment;
+use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
@@ -175,7 +175,7 @@ impl LogReplay {
         let mut attempt = None;
         if mode.is_tracked() {
             let pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at(event, at), previous);
-            session.deliveries.track(key, pending);
+            session.deliveries.track(key, pending.arrived_at(milliseconds(at.time)));
             if !is_queued {
                 attempt = start_lease(&mut session.deliveries, key, event, at).map(|(_, stamp)| stamp);
             }

@@ -203,7 +203,9 @@ fn track(
     }
     event.note_subscriber();
     let key = PendingKey { sequence, subscription: number };
-    let mut pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at, previous);
+    let now_ms = milliseconds(at.time);
+    let mut pending =
+        Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at, previous).arrived_at(now_ms);
     // `admission::admit` has already checked posted events. Only redrives and the relay's own events can find the
     // subscription full here, and they have no producer that could retry.
     if is_full {
@@ -213,7 +215,7 @@ fn track(
     let mut row = rows::pending(session.incarnation, key, &pending, event);
     // The first attempt will begin right after the commit. Recording it now saves a second write.
     if session.viewers.has_live() && !pending.is_over(at.now) && session.deliveries.queues().options(number).is_none() {
-        (row.attempts, row.last_attempt_at_ms) = (1, Some(milliseconds(at.time)));
+        (row.attempts, row.last_attempt_at_ms) = (1, Some(now_ms));
     }
     session.deliveries.track(key, pending);
     desk.ledger.post(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));

@@ -59,6 +59,7 @@ pub struct Pending {
     expires_at: Deadline,
     previous: u64,
     attempts: u8,
+    /// Before the first attempt, the time of its arrival.
     last_attempt: PackedTime,
     /// When the last attempt times out or failed. [`NEVER`] while the next one waits for a stream.
     fails_at: Deadline,
@@ -198,6 +199,11 @@ impl Pending {
             content: 0,
             task: 0,
         }
+    }
+
+    pub(crate) const fn arrived_at(mut self, wall_ms: u64) -> Self {
+        self.last_attempt = PackedTime::new(wall_ms);
+        self
     }
 
     /// Restores the attempt count after a restart. The last attempt gets its full ack timeout again.

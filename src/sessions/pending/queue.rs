@@ -204,6 +204,15 @@ impl Deliveries {
         heads.min().map(|(from, _, key, worker)| (from, key, worker))
     }
 
+    /// Returns the earliest arrival or previous attempt among the first deliveries of all lanes, in Unix milliseconds.
+    pub(crate) fn waiting_since_ms(&self) -> Option<u64> {
+        let heads = self.queues.by_subscription.iter().flat_map(|(&subscription, queue)| {
+            let lanes = queue.ready.values().filter_map(BTreeSet::first);
+            lanes.filter_map(move |&sequence| self.get(PendingKey { sequence, subscription }))
+        });
+        heads.map(|entry| entry.last_attempt.ms()).min()
+    }
+
     /// Prepares a ready delivery for sending: ends an unconfirmed lease, and leaves an expired delivery to its timer.
     pub(crate) fn dequeue(&mut self, key: PendingKey, now: Now) {
         if self.get(key).is_some_and(|entry| entry.lease == QueueLease::Unconfirmed || entry.is_over(now)) {

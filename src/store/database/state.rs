@@ -18,6 +18,9 @@ impl Database {
                      FROM event INDEXED BY event_by_id WHERE replayable
                      GROUP BY session, sequence / 16384, arrived_at_ms / 900000 ORDER BY newest";
         let leases = "SELECT * FROM pending WHERE leased_attempt = attempts ORDER BY last_attempt_at_ms, sequence";
+        let arrivals = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
+                        FROM pending CROSS JOIN event USING (session, sequence) WHERE attempts = 0
+                        GROUP BY session, arrived_at_ms / 1000";
         Ok(RecoveredState {
             sessions: self.all("SELECT * FROM session")?,
             ended: self.all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
@@ -25,6 +28,7 @@ impl Database {
             leases: self.all(leases)?,
             suspects: self.all("SELECT * FROM pending WHERE worker_failures > 0")?,
             recent: self.load_recent(recent_max)?,
+            arrivals: self.all(arrivals)?,
             history: self.all(spans)?,
         })
     }

@@ -159,6 +159,10 @@ pub(super) fn state(connection: &mut StoreConnection, recent_max: usize) -> SqlR
     let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
                  FROM delivery_event WHERE store = $1 AND replayable = 1
                  GROUP BY session, sequence / 16384, arrived_at_ms / 900000 ORDER BY newest";
+    let arrivals = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
+                    FROM delivery_pending JOIN delivery_event USING (store, session, sequence)
+                    WHERE store = $1 AND attempts = 0
+                    GROUP BY session, arrived_at_ms / 1000";
     Ok(RecoveredState {
         sessions: connection.all(&select("session", ""), Vec::new())?,
         ended: connection.all(&select("ended_session", "ORDER BY ended_at_ms"), Vec::new())?,
@@ -166,6 +170,7 @@ pub(super) fn state(connection: &mut StoreConnection, recent_max: usize) -> SqlR
         leases: connection.all(&leases, Vec::new())?,
         suspects: connection.all(&select("pending", "AND worker_failures > 0"), Vec::new())?,
         recent: recent(connection, recent_max)?,
+        arrivals: connection.all(arrivals, Vec::new())?,
         history: connection.all(spans, Vec::new())?,
     })
 }

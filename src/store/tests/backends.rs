@@ -405,6 +405,7 @@ fn contents(store: &mut impl LoadableBackend) -> Vec<String> {
         lines(state.suspects),
         lines(state.recent),
         lines(state.history),
+        lines(state.arrivals),
         lines(SESSIONS.iter().flat_map(|id| events(store, *id)).collect()),
         lines(questions.map(|question| ask(store, question)).into()),
         vec![store.dead_letters().held.to_string()],

@@ -76,6 +76,8 @@ pub struct SessionBook {
     /// Messages for streams, in order, until the next flush.
     outgoing: Outbound,
     due: BTreeSet<(Deadline, SessionRef)>,
+    /// The sessions with ready tasks, under their `waiting_since_ms`.
+    waiting: BTreeSet<(u64, SessionRef)>,
     sizes: BTreeSet<(usize, SessionRef)>,
     /// The sessions with unflushed text for live streams.
     fresh: Vec<SessionRef>,
@@ -102,6 +104,7 @@ impl SessionBook {
             busy: BusySessions::default(),
             outgoing: Outbound::new(),
             due: BTreeSet::new(),
+            waiting: BTreeSet::new(),
             sizes: BTreeSet::new(),
             fresh: Vec::new(),
             fresh_bytes: 0,
@@ -123,7 +126,7 @@ impl SessionBook {
         let left: Vec<_> = self.sessions.iter().collect();
         assert!(left.is_empty(), "{left:?}");
         assert!(self.names.is_empty() && self.due.is_empty() && self.sizes.is_empty());
-        assert!(self.fresh.is_empty() && self.held_bytes == 0);
+        assert!(self.waiting.is_empty() && self.fresh.is_empty() && self.held_bytes == 0);
         assert_eq!((self.busy.total(None), self.metrics.session_dormant_subscriptions.value()), (0, 0));
         assert_eq!((self.pool.budget().used_bytes(), self.metrics.session_pending.value()), (0, 0));
     }
@@ -222,6 +225,7 @@ impl SessionBook {
         let Some(mut gone) = self.sessions.remove(session) else { return };
         debug_assert!(gone.stage == SessionStage::Over, "only a session in the stage Over may be removed");
         self.sizes.remove(&(gone.log_bytes, session));
+        self.waiting.remove(&(gone.waiting_since_ms.unwrap_or(0), session));
         gone.log.clear(&mut self.pool);
         self.busy.update(session, &gone, gone.counted_pending, 0);
         self.pool.release(gone.counted_bytes);
@@ -242,6 +246,11 @@ impl SessionBook {
             }
             self.due.extend(next.map(|next| (next, at)));
         }
+        let since = if session.deliveries.queues().is_empty() { None } else { session.deliveries.waiting_since_ms() };
+        if since != session.waiting_since_ms {
+            self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
+            self.waiting.extend(since.map(|since| (since, at)));
+        }
         let (after, pending) = (session.kept_bytes(), session.deliveries.len());
         let before = session.counted_bytes;
         let pending_before = std::mem::replace(&mut session.counted_pending, pending);
@@ -258,6 +267,11 @@ impl SessionBook {
         if let Some(session) = self.sessions.get_mut(at) {
             session.counted_bytes = after - more + if is_counted { counted } else { 0 };
         }
+    }
+
+    /// Returns since when the oldest ready task of any session has waited, in Unix milliseconds.
+    pub(crate) fn waiting_since_ms(&self) -> Option<u64> {
+        self.waiting.first().map(|(since, _)| *since)
     }
 
     /// Evicts log events until `bytes` are free. Returns whether that succeeded.

@@ -102,6 +102,8 @@ pub struct OpenSession {
     pub(crate) dormancy: Option<Dormancy>,
     /// The subscriptions and bytes that it last added to the totals for dormant sessions.
     pub(crate) counted_dormant: (usize, usize),
+    /// Since when its oldest ready task has waited, as last recorded by the session table.
+    pub(crate) waiting_since_ms: Option<u64>,
     /// Its replayable history from before the last restart, oldest first.
     pub(crate) restored: VecDeque<HistorySpan>,
     /// The highest sequence that a live stream may have received with an `id:` line.
@@ -226,6 +228,7 @@ impl OpenSession {
             counted_dormant: (0, 0),
             restored: VecDeque::new(),
             last_shown: 0,
+            waiting_since_ms: None,
             held: HeldEvents::default(),
             superseded: Vec::new(),
         }
