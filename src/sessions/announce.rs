@@ -12,7 +12,7 @@ use crate::engine::service::CoreId;
 use crate::wire::json::ObjectWriter;
 
 use super::error::SessionFault;
-use super::event::{EventMember, EventReader, SessionEvent, TypeRule};
+use super::event::{EnvelopeVersion, EventMember, EventReader, SessionEvent, TypeRule};
 use super::mail::SessionRef;
 use super::mode::DeliveryMode;
 use crate::protocol::moment::{date_time, milliseconds};
@@ -174,6 +174,15 @@ impl Announcer {
 /// Returns the payload of `session.ready`, `capabilities.declared` and `capabilities.changed`.
 #[must_use]
 pub fn capabilities(session: &str, heartbeat: Duration, body_bytes_max: usize) -> Vec<u8> {
+    capabilities_in(EnvelopeVersion::V01, session, heartbeat, body_bytes_max)
+}
+
+pub(crate) fn capabilities_in(
+    version: EnvelopeVersion,
+    session: &str,
+    heartbeat: Duration,
+    body_bytes_max: usize,
+) -> Vec<u8> {
     let modes = DeliveryMode::ALL.map(|mode| format!("\"{}\"", mode.word())).join(",");
     let modes = format!("[{modes}]");
     let mut delivery = ObjectWriter::default();
@@ -183,7 +192,7 @@ pub fn capabilities(session: &str, heartbeat: Duration, body_bytes_max: usize) -
     delivery.raw("dead_letter_support", b"true");
     let mut capabilities = ObjectWriter::default();
     capabilities.string("protocol", "aep");
-    capabilities.string("aep_version", "0.1");
+    capabilities.string(version.member(), version.number());
     capabilities.raw("transports", br#"["sse"]"#);
     capabilities.raw("features", br#"["subscriptions","ack","replay","dead_letter"]"#);
     capabilities.number("max_payload_size", body_bytes_max as u64);

@@ -19,6 +19,7 @@ use crate::wire::url::Target;
 
 use super::admin::lists::AdminList;
 use super::error;
+use super::event::EnvelopeVersion;
 use super::mail::SessionName;
 use super::mail::notice::StreamOptions;
 
@@ -94,7 +95,13 @@ pub(super) fn stream_options(target: Target<'_>) -> Result<StreamOptions, Respon
         let sequences = list.ok().and_then(|list| sorted_sequences(&list));
         sequences.ok_or_else(|| error::refusal(400, "resume: must list sequences separated by commas"))
     });
-    Ok(StreamOptions { worker, resumed: resumed.transpose()? })
+    let version = target.first("spec_version").map(|number| {
+        number
+            .ok()
+            .and_then(|number| EnvelopeVersion::of(&number))
+            .ok_or_else(|| error::refusal(400, "spec_version: must be 0.1 or 0.2"))
+    });
+    Ok(StreamOptions { worker, version: version.transpose()?, resumed: resumed.transpose()? })
 }
 
 fn sorted_sequences(list: &str) -> Option<Vec<u64>> {

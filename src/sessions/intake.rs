@@ -87,6 +87,8 @@ struct PendingPost {
     duplicates: Vec<u32>,
     /// The indices of the progress events whose sender no longer holds the task.
     lost_leases: Vec<u32>,
+    /// The indices of the events that asked for tracking and matched no tracked subscription.
+    unmatched: Vec<u32>,
 }
 
 /// An event with its index in the body.
@@ -177,6 +179,7 @@ impl PostIntake {
             overflowed: Vec::new(),
             duplicates: Vec::new(),
             lost_leases: Vec::new(),
+            unmatched: Vec::new(),
             conn,
             session,
             opens,
@@ -282,6 +285,7 @@ impl PostIntake {
                 }
             } else {
                 self.unmatched += 1;
+                posting.unmatched.push(index);
             }
         }
         if overflows.is_empty() {
@@ -457,7 +461,7 @@ impl PendingPost {
     }
 
     fn answer(self) -> (ConnId, Response) {
-        let Self { conn, refusal, accepted, mut rejected, overflowed, duplicates, lost_leases, .. } = self;
+        let Self { conn, refusal, accepted, mut rejected, overflowed, duplicates, lost_leases, unmatched, .. } = self;
         rejected.sort_by_key(|(index, _)| *index);
         if let Some(refusal) = refusal {
             return (conn, refusal);
@@ -476,7 +480,8 @@ impl PendingPost {
         if !overflowed.is_empty() {
             body.raw("overflowed", &array(&overflowed));
         }
-        for (name, mut indices) in [("duplicates", duplicates), ("lost_leases", lost_leases)] {
+        for (name, mut indices) in [("duplicates", duplicates), ("lost_leases", lost_leases), ("unmatched", unmatched)]
+        {
             indices.retain(|index| rejected.binary_search_by_key(index, |(other, _)| *other).is_err());
             if !indices.is_empty() {
                 body.raw(name, &array(indices.into_iter().map(event_record)));

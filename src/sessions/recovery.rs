@@ -16,6 +16,7 @@ use crate::wire::json;
 
 use super::Sessions;
 use super::announce::REPLAY_WINDOW;
+use super::event::EnvelopeVersion;
 use super::filter::SessionFilter;
 use super::mail::{SessionName, SessionRef};
 use super::mode::DeliveryMode;
@@ -70,9 +71,11 @@ pub(crate) fn recover_at<E>(
     for row in found.sessions {
         let (core, incarnation) = (core_of(&row.name), row.incarnation);
         let owner = &mut cores[core].owner;
-        let of = restore_session(owner, row, states.get(&incarnation), at);
-        let rows = subscriptions.remove(&incarnation).into_iter().flatten();
-        let (mut superseded, current): (Vec<_>, Vec<_>) = rows.partition(|row| row.mode == SUPERSEDED);
+        let mut rows = subscriptions.remove(&incarnation).unwrap_or_default();
+        let version =
+            rows.extract_if(.., |row| row.mode == rows::VERSION_MODE).find_map(|row| EnvelopeVersion::of(&row.id));
+        let of = restore_session(owner, row, states.get(&incarnation), version.unwrap_or_default(), at);
+        let (mut superseded, current): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.mode == SUPERSEDED);
         current.into_iter().for_each(|row| restore_subscription(owner.desk(), of, row, at));
         superseded.sort_by_key(|row| row.number);
         superseded.into_iter().for_each(|row| updates::restore(owner.desk(), of, row));
@@ -157,6 +160,7 @@ fn restore_session(
     owner: &mut SessionOwner,
     row: SessionRow,
     state: Option<&SessionStateRow>,
+    version: EnvelopeVersion,
     at: Moment,
 ) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
@@ -170,6 +174,7 @@ fn restore_session(
     }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
+    session.version = version;
     session.created_at_ms = row.created_at_ms;
     session.stage = if state.is_none_or(|state| state.is_ready) { SessionStage::Ready } else { SessionStage::Opened };
     session.reserved = row.sequence_reserved + SEQUENCES_RESERVED;

@@ -391,6 +391,10 @@ fn told(text: &str) -> Told {
             let (Some(kind), Some(data)) = (kind, data) else { panic!("not a message of the contract: {text:?}") };
             let event: Value = serde_json::from_str(&data).expect("an event is JSON");
             assert_eq!(event["type"], kind);
+            // A copy of `session.ready` repeats the stream's position, and does not move it.
+            let is_copy = kind == "session.ready" && event["delivery"]["sequence"].is_null();
+            assert!(!is_copy || id.is_some(), "a copy must carry the position: {text:?}");
+            let id = id.filter(|_| !is_copy);
             assert!(id.as_ref().is_none_or(|id| event["id"] == **id), "the id is the event's: {text:?}");
             Told::Event { placed: id.is_some(), data }
         }

@@ -12,6 +12,7 @@ mod parse;
 pub(crate) mod receipt;
 mod splice;
 mod types;
+mod version;
 
 pub use parse::{EventReader, LineFault};
 pub use splice::DeliveryStamp;
@@ -26,6 +27,7 @@ use crate::wire::json::{Kind, MemberSpan, Value};
 use receipt::TrackingReceipt;
 pub(crate) use splice::AttemptStamp;
 use splice::Splice;
+pub(crate) use version::EnvelopeVersion;
 
 /// A byte range in an event's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -50,7 +52,7 @@ impl TextRange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EventMember {
-    /// `aep_version`
+    /// `aep_version`, or else `spec_version`
     Version,
     /// `id`
     Id,
@@ -103,6 +105,7 @@ pub struct SessionEvent {
     lacks_subscriber: AtomicBool,
     /// Whether `delivery.retry` has its own `ack_timeout_ms`.
     sets_ack_timeout: bool,
+    version: EnvelopeVersion,
     receipt: TrackingReceipt,
 }
 
@@ -161,6 +164,10 @@ impl SessionEvent {
     /// Returns whether the publisher asked for tracked delivery and no tracked subscription has matched so far.
     pub(crate) fn lacks_subscriber(&self) -> bool {
         self.lacks_subscriber.load(Ordering::Relaxed)
+    }
+
+    pub(crate) const fn version(&self) -> EnvelopeVersion {
+        self.version
     }
 
     pub(crate) fn note_subscriber(&self) {

@@ -7,7 +7,8 @@ use std::collections::HashSet;
 
 use super::receipt::TrackingReceipt;
 use super::splice::Splice;
-use super::{EventMember, MEMBERS, SessionEvent, TextRange, TypeRule};
+use super::types::ADDED_IN_V02;
+use super::{EnvelopeVersion, EventMember, MEMBERS, SessionEvent, TextRange, TypeRule};
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::retry::RetryPolicy;
@@ -127,6 +128,7 @@ enum KnownMember {
     Text(EventMember),
     Payload,
     Delivery,
+    SpecVersion,
     Authorization,
 }
 
@@ -148,6 +150,7 @@ impl KnownMember {
             "tenant_id" => Self::Text(EventMember::TenantId),
             "payload_schema" => Self::Text(EventMember::PayloadSchema),
             "expires_at" => Self::Text(EventMember::ExpiresAt),
+            "spec_version" => Self::SpecVersion,
             "payload" => Self::Payload,
             "delivery" => Self::Delivery,
             "authorization" => Self::Authorization,
@@ -161,7 +164,8 @@ impl KnownMember {
             Self::Text(member) => member as usize,
             Self::Payload => MEMBERS,
             Self::Delivery => MEMBERS + 1,
-            Self::Authorization => MEMBERS + 2,
+            Self::SpecVersion => MEMBERS + 2,
+            Self::Authorization => MEMBERS + 3,
         }
     }
 }
@@ -188,7 +192,7 @@ fn event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<Ses
     let expires_at = envelope.expires_at()?;
     let (splice, retry) = envelope.delivery(members)?;
     envelope.admit(types)?;
-    let Envelope { json, more, texts, payload, wants_tracking, sets_ack_timeout, .. } = envelope;
+    let Envelope { json, more, texts, payload, wants_tracking, sets_ack_timeout, version, .. } = envelope;
     let mut text = String::with_capacity(json.len() + more.len());
     text.push_str(json);
     text.push_str(&more);
@@ -202,6 +206,7 @@ fn event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<Ses
         retry,
         lacks_subscriber: wants_tracking.into(),
         sets_ack_timeout,
+        version,
         receipt: TrackingReceipt::default(),
     })
 }
@@ -218,6 +223,7 @@ struct Envelope<'a> {
     /// Whether `delivery.mode` names a tracked mode.
     wants_tracking: bool,
     sets_ack_timeout: bool,
+    version: EnvelopeVersion,
 }
 
 impl<'a> Envelope<'a> {
@@ -232,13 +238,14 @@ impl<'a> Envelope<'a> {
             has_credential: false,
             wants_tracking: false,
             sets_ack_timeout: false,
+            version: EnvelopeVersion::V01,
         }
     }
 
     /// Locates the known members. Rejects repeated names, and string members of another type.
     fn find(&mut self, members: &[MemberSpan]) -> Result<(), SessionFault> {
         let repeated = |name: &str| Err(invalid(format!("repeated member: {}", quote_input(name))));
-        let mut seen = 0_u32;
+        let (mut seen, mut spec_version) = (0_u32, None);
         let mut others = HashSet::new();
         for (index, member) in members.iter().enumerate() {
             let written = TextRange { start: member.name_start, end: member.name_end }.of(self.json);
@@ -260,7 +267,13 @@ impl<'a> Envelope<'a> {
                 KnownMember::Payload => self.payload = TextRange::value_of(member),
                 KnownMember::Delivery => self.delivery = Some(index),
                 KnownMember::Authorization => self.has_credential = true,
+                KnownMember::SpecVersion => spec_version = Some(member),
             }
+        }
+        // Beside `aep_version`, `spec_version` is passed through like any unknown member.
+        if let Some(member) = spec_version.filter(|_| self.texts[EventMember::Version as usize].start == 0) {
+            self.version = EnvelopeVersion::V02;
+            self.texts[EventMember::Version as usize] = self.string(member, self.version.member())?;
         }
         Ok(())
     }
@@ -370,12 +383,16 @@ impl<'a> Envelope<'a> {
                 "events must not carry credentials; remove the authorization field from the event",
             ));
         }
-        if self.text(EventMember::Version) != "0.1" {
-            let fault = SessionFault::new(ErrorCode::UnsupportedVersion, "unsupported aep_version");
-            return Err(SessionFault { detail: Some(("supported", "[\"0.1\"]".to_owned())), ..fault });
+        if self.text(EventMember::Version) != self.version.number() {
+            let fault =
+                SessionFault::new(ErrorCode::UnsupportedVersion, format!("unsupported {}", self.version.member()));
+            return Err(SessionFault {
+                detail: Some(("supported", format!("[\"{}\"]", self.version.number()))),
+                ..fault
+            });
         }
         let kind = self.text(EventMember::Type);
-        if !types.admits(kind) {
+        if !(types.admits(kind) || self.version == EnvelopeVersion::V02 && ADDED_IN_V02.contains(&kind)) {
             let message = format!("unknown event type: {}", quote_input(kind));
             return Err(SessionFault::new(ErrorCode::InvalidEventType, message));
         }

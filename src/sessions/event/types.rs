@@ -120,6 +120,41 @@ pub(super) const STANDARD: [&str; 84] = [
     "tool.call.timed_out",
 ];
 
+/// The further standard types of version 0.2.
+pub(super) const ADDED_IN_V02: [&str; 31] = [
+    "adaptation.budget.adjusted",
+    "adaptation.budget.established",
+    "adaptation.budget.exhausted",
+    "adaptation.budget.limit_approaching",
+    "adaptation.budget.limit_exceeded",
+    "adaptation.cost.exceeded",
+    "adaptation.goal.abandoned",
+    "adaptation.goal.achieved",
+    "adaptation.goal.blocked",
+    "adaptation.goal.created",
+    "adaptation.goal.updated",
+    "adaptation.outcome.correlated",
+    "capability.composed",
+    "capability.deprecated",
+    "capability.registered",
+    "capability.updated",
+    "capability.validated",
+    "command.accepted",
+    "command.completed",
+    "command.failed",
+    "command.rejected",
+    "command.requested",
+    "memory.updated",
+    "query.error",
+    "query.rejected",
+    "query.requested",
+    "query.response",
+    "state.delta.applied",
+    "state.invalidated",
+    "state.snapshot.ready",
+    "state.snapshot.requested",
+];
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::SessionRef;
 use crate::engine::service::{ConnId, SendLane};
+use crate::sessions::event::EnvelopeVersion;
 
 /// The query parameters of a stream that the released [`Attach`](super::Attach) has no fields for.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -11,6 +12,7 @@ pub(crate) struct StreamOptions {
     pub(crate) worker: Option<Arc<str>>,
     /// The sorted sequences of the tasks that a reconnecting worker still holds.
     pub(crate) resumed: Option<Vec<u64>>,
+    pub(crate) version: Option<EnvelopeVersion>,
 }
 
 /// A message for an owner. `into()` makes it a `SessionMail`, which is sent and queued in order with all others.

@@ -150,7 +150,9 @@ pub(super) fn send(
             }));
         }
         let mut text = Vec::new();
-        messages.for_each(|(event, has_id, stamp, lease)| write_attempt(&mut text, event, has_id, &stamp, lease));
+        messages.for_each(|(event, has_id, stamp, lease)| {
+            write_attempt(&mut text, event, has_id.then(|| event.id()), &stamp, lease, session.version)
+        });
         session.viewers.note_sent(text.len());
         desk.book.order_stream(of, stream, StreamOrder::Send(text));
     } else {

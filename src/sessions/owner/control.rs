@@ -36,6 +36,8 @@ pub enum ControlAction<'a> {
     Capabilities,
     /// `session.opened`, with the requested heartbeat interval.
     Open(Option<Duration>),
+    /// An event that is delivered, and offers a heartbeat interval among its sender's capabilities.
+    Offer(Duration),
     Close,
 }
 
@@ -60,7 +62,10 @@ impl<'a> ControlAction<'a> {
             "subscription.requested" => Self::Subscribe,
             "subscription.cancelled" => Self::Cancel(payload.present("subscription_id").and_then(Value::string)),
             "capabilities.requested" => Self::Capabilities,
-            "session.opened" => Self::Open(heartbeat(payload)?),
+            "session.opened" => Self::Open(heartbeat(payload)?.or_else(|| offered_heartbeat(payload))),
+            "session.ready" | "capabilities.declared" | "capabilities.changed" => {
+                offered_heartbeat(payload).map_or(Self::Nothing, Self::Offer)
+            }
             "session.heartbeat" => {
                 let is_draining = payload.present("draining").is_some_and(|value| value.kind == Kind::True);
                 match worker_name(event) {
@@ -77,7 +82,7 @@ impl<'a> ControlAction<'a> {
     #[must_use]
     pub fn is_logged(&self, event: &SessionEvent) -> bool {
         match self {
-            Self::Nothing | Self::Renew => true,
+            Self::Nothing | Self::Renew | Self::Offer(_) => true,
             Self::Reject(..) => event.kind() != "event.rejected",
             _ => false,
         }
@@ -126,6 +131,11 @@ fn nack(error: Option<Value<'_>>) -> Nack {
     kept.raw("retryable", if retryable { b"true" } else { b"false" });
     let error = String::from_utf8(kept.finish()).unwrap_or_default().into();
     Nack { error, retryable }
+}
+
+/// Returns the interval under `capabilities`. An invalid one is ignored, because earlier versions accepted it.
+fn offered_heartbeat(payload: Value<'_>) -> Option<Duration> {
+    heartbeat(payload.present("capabilities")?).ok()?
 }
 
 fn heartbeat(payload: Value<'_>) -> Result<Option<Duration>, SessionFault> {

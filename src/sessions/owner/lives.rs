@@ -25,7 +25,7 @@ use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::endpoints::LOCAL;
 use crate::sessions::error::{ErrorCode, SessionFault};
-use crate::sessions::event::SessionEvent;
+use crate::sessions::event::{EnvelopeVersion, SessionEvent};
 use crate::sessions::mail::{Outbound, PostRef, PostRefusal, SessionMail, SessionName, SessionRef, StreamOrder};
 
 /// Opens a new session, or reopens the dormant one of that name and tenant.
@@ -37,6 +37,17 @@ pub fn open(
     at: Moment,
     wanted: &SessionName,
     heartbeat: Option<Duration>,
+) -> Result<SessionRef, PostRefusal> {
+    open_in(desk, at, wanted, heartbeat, None)
+}
+
+/// Opens a session like [`open`], in the envelope version that its client asks for.
+pub(super) fn open_in(
+    desk: &mut Desk,
+    at: Moment,
+    wanted: &SessionName,
+    heartbeat: Option<Duration>,
+    version: Option<EnvelopeVersion>,
 ) -> Result<SessionRef, PostRefusal> {
     if &*wanted.name == LOCAL && wanted.tenant.is_some() {
         return Err(PostRefusal {
@@ -67,8 +78,19 @@ pub fn open(
         desk.book.enter(OpenSession::new(wanted.clone(), heartbeat, 1, at))
     };
     save(desk, opened);
-    announce_ready(desk, at, opened);
+    if !version.is_some_and(|version| set_version(desk, at, opened, version)) {
+        announce_ready(desk, at, opened);
+    }
     Ok(opened)
+}
+
+/// Changes a session's envelope version and emits `session.ready`. Returns false if the version is the same.
+pub(super) fn set_version(desk: &mut Desk, at: Moment, of: SessionRef, version: EnvelopeVersion) -> bool {
+    let Some(session) = desk.book.get_mut(of).filter(|session| session.version != version) else { return false };
+    (session.version, session.is_version_unsaved) = (version, true);
+    save(desk, of);
+    announce_ready(desk, at, of);
+    true
 }
 
 pub(crate) fn announce_ready(desk: &mut Desk, at: Moment, of: SessionRef) {
@@ -83,12 +105,15 @@ pub(super) fn save(desk: &mut Desk, of: SessionRef) {
         session.reserved = session.log.next() + SEQUENCES_RESERVED;
     }
     rows::session_with_state(session).into_iter().for_each(|edit| desk.ledger.keep(edit));
+    if std::mem::take(&mut session.is_version_unsaved) {
+        desk.ledger.keep(Edit::SaveSubscription(rows::version(session)));
+    }
 }
 
 /// Returns the payload that describes a session's capabilities.
 #[must_use]
 pub fn capabilities(desk: &Desk, session: &OpenSession) -> Vec<u8> {
-    announce::capabilities(&session.name, session.heartbeat, desk.shared.limits.body_bytes_max)
+    announce::capabilities_in(session.version, &session.name, session.heartbeat, desk.shared.limits.body_bytes_max)
 }
 
 /// Changes a session's heartbeat interval and emits `capabilities.changed`, unless the interval is the same.

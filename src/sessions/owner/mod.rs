@@ -232,13 +232,16 @@ impl SessionOwner {
             SessionStanding::Foreign => refusal(404, "session_id: no such session"),
             SessionStanding::Ended(SessionEnd::Closed) => refusal(410, posts::CLOSED_BY_CLIENT),
             SessionStanding::Ended(SessionEnd::Left) | SessionStanding::Unknown => {
-                lives::open(&mut self.desk, at, &name, heartbeat)
+                lives::open_in(&mut self.desk, at, &name, heartbeat, options.version)
             }
         };
         let session = match found {
             Ok(session) => session,
             Err(refusal) => return sent.push_back((core, SessionMail::Attached { conn, attached: Err(refusal) })),
         };
+        if let Some(version) = options.version {
+            lives::set_version(&mut self.desk, at, session, version);
+        }
         if let Some(interval) = heartbeat {
             lives::set_heartbeat(&mut self.desk, at, sent, session, interval);
         }

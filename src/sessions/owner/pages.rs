@@ -15,7 +15,7 @@ use crate::wire::http1::StreamFraming;
 use crate::wire::sse::{self, EventId};
 
 use super::attempts::dispatch;
-use super::book::message::{BESIDE_THE_LOG, write_attempt, write_message};
+use super::book::message::{BESIDE_THE_LOG, write_attempt};
 use super::book::session::{OpenSession, SessionStage, start_lease};
 use super::desk::Desk;
 use super::history::{self, IdLookup, LogRead, LoggedEvent};
@@ -116,19 +116,21 @@ impl LogReader {
             self.place = LogPlace::beginning(first);
             if is_trimmed {
                 self.write_exhausted(desk, at);
-                self.write_ready(desk, at);
+                self.write_ready(desk, at, None);
             }
             return;
         }
-        if let Some(LogRead::Available(newest)) =
-            (next > first).then(|| history::read(desk, at, self.session, next - 1))
-        {
+        let newest = match (next > first).then(|| history::read(desk, at, self.session, next - 1)) {
+            Some(LogRead::Available(newest)) => Some(newest),
+            Some(LogRead::Loading | LogRead::Missing) | None => None,
+        };
+        if let Some(newest) = &newest {
             // An id without data sets a browser's resume position but fires no event.
             let id = EventId { text: newest.event.id(), numbers: &[] };
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
         }
         self.place = LogPlace::beginning(next);
-        self.write_ready(desk, at);
+        self.write_ready(desk, at, newest.as_ref().map(|newest| newest.event.id()));
     }
 
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
@@ -141,14 +143,15 @@ impl LogReader {
         sse::encode_comment(&mut self.text, StreamFraming::UntilClose, oldest.as_bytes());
     }
 
-    /// Writes a copy of `session.ready` for this stream only.
-    fn write_ready(&mut self, desk: &mut Desk, at: Moment) {
+    /// Writes a copy of `session.ready` for this stream only. It carries the stream's position, because some clients
+    /// ignore an id without data. Without a `newest` event, its own id gives the position.
+    fn write_ready(&mut self, desk: &mut Desk, at: Moment, newest: Option<&str>) {
         let Some(open) = desk.book.get(self.session) else { return };
         let (name, heartbeat) = (Arc::clone(&open.name), open.heartbeat);
-        let payload = announce::capabilities(&name, heartbeat, desk.shared.limits.body_bytes_max);
+        let payload = announce::capabilities_in(open.version, &name, heartbeat, desk.shared.limits.body_bytes_max);
         let cursor = open.cursor(self.place.log_from.saturating_sub(1));
         let ready = desk.announcer.unlogged("session.ready", &name, &cursor, &payload, at.time);
-        write_message(&mut self.text, &ready, false, &BESIDE_THE_LOG);
+        write_attempt(&mut self.text, &ready, newest.or(Some(ready.id())), &BESIDE_THE_LOG, None, open.version);
     }
 
     /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
@@ -260,7 +263,7 @@ impl LogReader {
             let cursor = open.cursor(sequence);
             // A replay may track an event that was first logged as best effort.
             let stamp = DeliveryStamp { mode: mode.max(DeliveryMode::AtLeastOnce), place: Some((sequence, &cursor)) };
-            write_attempt(&mut self.text, &event, false, &stamp, Some(attempt));
+            write_attempt(&mut self.text, &event, None, &stamp, Some(attempt), open.version);
         }
         self.place.pending_from = self.place.pending_from.max(sequence + 1);
         PageProgress::On
@@ -280,10 +283,19 @@ impl LogReader {
             LogRead::Available(logged) => {
                 // A redriven event has an attempt even if it has expired.
                 let attempt = self.write_attempts(desk, at, sequence, &logged.event);
-                if attempt.is_some() || self.shows(desk, sequence, &logged) {
-                    let cursor = desk.book.get(self.session).map(|open| open.cursor(sequence)).unwrap_or_default();
+                if (attempt.is_some() || self.shows(desk, sequence, &logged))
+                    && let Some(open) = desk.book.get(self.session)
+                {
+                    let cursor = open.cursor(sequence);
                     let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
-                    write_attempt(&mut self.text, &logged.event, true, &stamp, attempt);
+                    write_attempt(
+                        &mut self.text,
+                        &logged.event,
+                        Some(logged.event.id()),
+                        &stamp,
+                        attempt,
+                        open.version,
+                    );
                 }
             }
             LogRead::Missing => {}
@@ -321,7 +333,7 @@ impl LogReader {
                 let payload = announce::redelivered(pending.event_id(), &subscription.id, attempt.number);
                 let cursor = session.cursor(self.place.log_from.saturating_sub(1));
                 let notice = desk.announcer.unlogged("event.redelivered", &session.name, &cursor, &payload, at.time);
-                write_message(&mut self.text, &notice, false, &BESIDE_THE_LOG);
+                write_attempt(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
             }
             desk.ledger.keep(Edit::Attempt {
                 session: session.incarnation,

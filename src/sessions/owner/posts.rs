@@ -171,6 +171,9 @@ impl SessionOwner {
         action: ControlAction<'_>,
     ) {
         let desk = &mut self.desk;
+        if matches!(action, ControlAction::Open(_) | ControlAction::Capabilities | ControlAction::Subscribe) {
+            lives::set_version(desk, at, of, event.version());
+        }
         match action {
             ControlAction::Nothing
             | ControlAction::Heartbeat(None)
@@ -199,7 +202,9 @@ impl SessionOwner {
                     routing::tell(desk, at, of, "capabilities.declared", Some(event), &payload);
                 }
             }
-            ControlAction::Open(Some(heartbeat)) => lives::set_heartbeat(desk, at, sent, of, heartbeat),
+            ControlAction::Open(Some(heartbeat)) | ControlAction::Offer(heartbeat) => {
+                lives::set_heartbeat(desk, at, sent, of, heartbeat)
+            }
         }
     }
 
@@ -270,6 +275,7 @@ pub fn refuse(desk: &mut Desk, at: Moment, of: SessionRef, event: &SessionEvent)
 /// Finds or opens a part's session. Returns `None` if the part needs no session or its session has ended.
 fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRef>, PostRefusal> {
     let refusal = |status, message: &'static str| Err(PostRefusal { status, message: message.into() });
+    let version = part.events.front().filter(|_| part.opens).map(|(_, event)| event.version());
     match desk.book.find(&part.session, at.now) {
         SessionStanding::Open(session) => Ok(Some(session)),
         // The session ended after the first part, so the remaining events are rejected one by one.
@@ -277,7 +283,7 @@ fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRe
         SessionStanding::Foreign => refusal(404, "session_id: no such session"),
         SessionStanding::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
         SessionStanding::Ended(SessionEnd::Left) => match opening(part) {
-            Some((wanted, heartbeat)) => lives::open(desk, at, &wanted, heartbeat).map(Some),
+            Some((wanted, heartbeat)) => lives::open_in(desk, at, &wanted, heartbeat, version).map(Some),
             None => refusal(
                 410,
                 "session_id: the session timed out; begin the body with a session.opened event to reopen it",
@@ -285,7 +291,7 @@ fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRe
         },
         SessionStanding::Unknown if part.events.is_empty() && &*part.session.name == LOCAL => Ok(None),
         SessionStanding::Unknown => match opening(part) {
-            Some((wanted, heartbeat)) => lives::open(desk, at, &wanted, heartbeat).map(Some),
+            Some((wanted, heartbeat)) => lives::open_in(desk, at, &wanted, heartbeat, version).map(Some),
             None => refusal(404, "session_id: no such session; begin the body with a session.opened event to open it"),
         },
     }

@@ -69,7 +69,8 @@ impl Listener {
             return None;
         }
         let field = |name: &str| message.lines().find_map(|line| line.strip_prefix(name));
-        let id = field("id: ");
+        // The id of an unlogged `session.ready` does not move the position.
+        let id = field("id: ").filter(|_| field("event: ") != Some("session.ready") || message.contains("\"cursor\":"));
         if let Some(id) = id {
             self.last_id = Some(id.to_owned());
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::SessionBook;
 use super::held::LoggedDelivery;
-use super::message::write_message;
+use super::message::{write_attempt, write_message};
 use super::session_log::LogNote;
 use crate::base::segment_log::PackedRecords;
 use crate::base::time::Now;
@@ -96,6 +96,12 @@ impl SessionBook {
         middle.pop();
         let is_first = session.viewers.write(|text| {
             for (sequence, one) in (first..).zip(events) {
+                if one.event.version() != session.version {
+                    let cursor = format!("{}{sequence}", &middle[BEFORE_CURSOR.len()..]);
+                    let stamp = DeliveryStamp { mode: one.note.mode, place: Some((sequence, &cursor)) };
+                    write_attempt(text, &one.event, Some(one.event.id()), &stamp, None, session.version);
+                    continue;
+                }
                 text.extend_from_slice(&one.head);
                 let start = text.len();
                 write_number(text, sequence);

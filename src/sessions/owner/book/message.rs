@@ -2,7 +2,7 @@
 
 use crate::wire::sse::{self, EventId};
 
-use crate::sessions::event::{AttemptStamp, DeliveryStamp, SessionEvent};
+use crate::sessions::event::{AttemptStamp, DeliveryStamp, EnvelopeVersion, SessionEvent};
 use crate::sessions::mode::DeliveryMode;
 
 /// The stamp of an event that is not in the log, such as `event.redelivered` or a copy of `session.ready`.
@@ -10,18 +10,25 @@ pub const BESIDE_THE_LOG: DeliveryStamp<'static> = DeliveryStamp { mode: Deliver
 
 /// Appends one message. An event sent out of log order must have no id, so that the client's position never moves back.
 pub fn write_message(out: &mut Vec<u8>, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) {
-    write_attempt(out, event, has_id, stamp, None);
+    write_attempt(out, event, has_id.then(|| event.id()), stamp, None, event.version());
 }
 
-/// Appends one message, with the attempt that it belongs to if the event is tracked.
+/// Appends one message in a session's `version`, with the attempt that it belongs to if the event is tracked.
 pub(crate) fn write_attempt(
     out: &mut Vec<u8>,
     event: &SessionEvent,
-    has_id: bool,
+    id: Option<&str>,
     stamp: &DeliveryStamp<'_>,
     attempt: Option<AttemptStamp>,
+    version: EnvelopeVersion,
 ) {
-    let id = has_id.then_some(EventId { text: event.id(), numbers: &[] });
+    let id = id.map(|text| EventId { text, numbers: &[] });
     // The core that sends the messages adds the chunk framing.
-    sse::write_event(out, id, event.kind(), |out| event.write_attempt(out, stamp, attempt));
+    sse::write_event(out, id, event.kind(), |out| {
+        let start = out.len();
+        event.write_attempt(out, stamp, attempt);
+        if event.version() != version {
+            version.convert(out, start);
+        }
+    });
 }

@@ -329,7 +329,7 @@ impl SessionBook {
         let (mut bytes, fresh_bytes) = (0, &mut self.fresh_bytes);
         let is_first = session.viewers.write(|text| {
             let before = text.len();
-            write_attempt(text, event, has_id, stamp, attempt);
+            write_attempt(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);
             bytes = text.len();
             *fresh_bytes += bytes - before;
         });

@@ -17,7 +17,7 @@ use super::viewers::Viewers;
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce::REPLAY_WINDOW;
 use crate::sessions::endpoints::LOCAL;
-use crate::sessions::event::{AttemptStamp, SessionEvent};
+use crate::sessions::event::{AttemptStamp, EnvelopeVersion, SessionEvent};
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionName;
 use crate::sessions::mode::DeliveryMode;
@@ -104,6 +104,9 @@ pub struct OpenSession {
     pub(crate) counted_dormant: (usize, usize),
     /// Since when its oldest ready task has waited, as last recorded by the session table.
     pub(crate) waiting_since_ms: Option<u64>,
+    /// The version in which its streams get events.
+    pub(crate) version: EnvelopeVersion,
+    pub(crate) is_version_unsaved: bool,
     /// Its replayable history from before the last restart, oldest first.
     pub(crate) restored: VecDeque<HistorySpan>,
     /// The highest sequence that a live stream may have received with an `id:` line.
@@ -228,6 +231,8 @@ impl OpenSession {
             counted_dormant: (0, 0),
             restored: VecDeque::new(),
             last_shown: 0,
+            version: EnvelopeVersion::V01,
+            is_version_unsaved: false,
             waiting_since_ms: None,
             held: HeldEvents::default(),
             superseded: Vec::new(),

@@ -91,6 +91,24 @@ pub fn subscription(session: u64, number: u32, subscription: &SessionSubscriptio
     }
 }
 
+/// The mode of the row that holds a session's envelope version.
+pub(crate) const VERSION_MODE: &str = "version";
+
+/// Returns the row that holds a session's envelope version in `id`. It takes the unused subscription number 0, so the
+/// schema stays as it is. Earlier versions skip the row, because it has no valid filter.
+pub(crate) fn version(session: &OpenSession) -> SubscriptionRow {
+    SubscriptionRow {
+        session: session.incarnation,
+        number: 0,
+        id: session.version.number().to_owned(),
+        source: String::new(),
+        filter: "null".to_owned(),
+        mode: Cow::Borrowed(VERSION_MODE),
+        created_at_ms: session.created_at_ms,
+        last_sequence: 0,
+    }
+}
+
 /// Returns a logged event's row.
 pub fn event(session: &OpenSession, event: &SessionEvent, sequence: u64, mode: DeliveryMode, at: Moment) -> EventRow {
     EventRow {
