@@ -321,3 +321,19 @@ fn progress_on_a_lost_lease_is_reported() {
     stream.skip_to("event.dead_lettered");
     assert!(server.outcome("plain", progress(&brief, json!({})).to_string())["lost_leases"].is_array());
 }
+
+#[test]
+fn a_draining_worker_that_is_killed_uses_the_attempt_of_its_running_task() {
+    let server = Server::plain();
+    server.enrol("s", submitted(prefetch(2)));
+    let mut leaving = named(&server, "leaving");
+    let tasks = [task(), task()];
+    server.submit(&tasks);
+    leaving.expect_tasks(&tasks);
+    let drain = event("session.heartbeat", json!({"worker_id": "leaving", "draining": true}));
+    server.accept("s", &[drain, progress(&tasks[0], json!({}))]);
+    exit(&server, leaving);
+    let mut staying = named(&server, "staying");
+    expect_attempt(&mut staying, &tasks[0], 2);
+    expect_attempt(&mut staying, &tasks[1], 1);
+}

@@ -17,7 +17,9 @@ const WORKER_FAILED: &str =
 /// Why a stream gives up its deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Departure {
-    /// The worker announced that it would stop, or the relay ended the stream.
+    /// The worker announced that it would stop, or reports that it does not have them.
+    Declared,
+    /// The relay ended the stream.
     Orderly,
     /// The stream ended without notice.
     Failure,
@@ -161,7 +163,8 @@ impl Deliveries {
     pub(crate) fn take_back(&mut self, key: PendingKey, why: Departure, now: Now) {
         self.extend_timeout(key);
         self.change(key, |entry| {
-            if why == Departure::Failure || entry.lease == QueueLease::Unconfirmed || !entry.is_in_flight(now) {
+            let may_have_started = why == Departure::Failure || (why == Departure::Declared && entry.is_started);
+            if may_have_started || entry.lease == QueueLease::Unconfirmed || !entry.is_in_flight(now) {
                 entry.fail(Nack { error: WORKER_FAILED.into(), retryable: true }, now);
                 entry.is_suspect = true;
             } else {

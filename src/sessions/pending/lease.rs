@@ -172,6 +172,7 @@ impl Deliveries {
                 self.change(key, |entry| {
                     if own.is_some() {
                         entry.confirm();
+                        entry.is_started = true;
                     }
                     let order = earliest.entry(entry.worker).or_insert(entry.order);
                     *order = entry.order.min(*order);

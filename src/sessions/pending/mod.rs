@@ -73,6 +73,8 @@ pub struct Pending {
     is_interrupted: bool,
     /// A worker crashed or hung while it held this delivery, which may have been the cause.
     is_suspect: bool,
+    /// Its worker has reported progress on the last attempt.
+    is_started: bool,
     /// A checksum of the event, which tells apart events that share an id. 0 until this process has sent it.
     content: u32,
     /// A hash of the event's `task_id`. 0 if it has none or has not been sent.
@@ -196,6 +198,7 @@ impl Pending {
             lease: QueueLease::Unleased,
             is_interrupted: false,
             is_suspect: false,
+            is_started: false,
             content: 0,
             task: 0,
         }
@@ -239,11 +242,6 @@ impl Pending {
             entry.fails_at = NEVER;
         }
         entry
-    }
-
-    /// Returns the stream that received the last attempt, if its subscription is shared.
-    pub(crate) const fn worker(&self) -> Option<WorkerId> {
-        self.worker
     }
 
     /// Returns the event's id.

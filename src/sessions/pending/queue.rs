@@ -238,6 +238,6 @@ impl Deliveries {
     pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId, is_named: bool, now: Now) {
         let record = self.fleet.workers.entry(worker).or_default();
         (record.is_named, record.first_task_at) = (is_named, record.first_task_at.or(Some(now)));
-        self.change(key, |entry| entry.worker = Some(worker));
+        self.change(key, |entry| (entry.worker, entry.is_started) = (Some(worker), false));
     }
 }

@@ -17,7 +17,7 @@ pub(crate) fn attach(desk: &mut Desk, at: Moment, of: SessionRef, stream: Stream
     let Some(session) = desk.book.get_mut(of) else { return };
     let (worker, replaced) = session.viewers.attach_worker(stream, options.worker);
     let lost = session.deliveries.note_attach(worker, options.resumed.as_deref(), at.now);
-    take_back(desk, at, of, lost, Departure::Orderly);
+    take_back(desk, at, of, lost, Departure::Declared);
     if let Some(replaced) = replaced {
         desk.book.order_stream(of, replaced, StreamOrder::End);
     }
@@ -52,7 +52,11 @@ pub(crate) fn leave(
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(viewer) = session.viewers.get_mut(stream) else { return };
     session.last_client = at.now;
-    let why = if viewer.is_draining || viewer.is_dismissed { Departure::Orderly } else { why };
+    let why = match why {
+        _ if viewer.is_dismissed => Departure::Orderly,
+        Departure::Failure if viewer.is_draining => Departure::Declared,
+        _ => why,
+    };
     if why == Departure::Failure {
         session.deliveries.note_broken_stream(viewer.worker);
     }
