@@ -16,7 +16,8 @@ lint_scripts() {
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs tests/auth/provider.mjs \
-        tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs
+        tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs \
+        tests/sessions/cut_early.mjs
     # The script is checked beside the packages that it imports.
     cp tests/auth/provider.mjs target/ci/oidc/
     (cd target/ci/oidc && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \

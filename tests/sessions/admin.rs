@@ -237,6 +237,10 @@ fn events_marked_at_least_once_without_a_tracked_subscriber_are_counted() {
     topics.iter().for_each(|topic| server.enrol(topic, with(tracked(), "topic", *topic)));
     server.enrol("watcher", json!({"types": "task.*"}));
     server.submit(&topics.map(marked));
-    server.submit(&[marked("x"), task(), marked("y")]);
+    let outcome = server.outcome("local", crate::client::lines(&[marked("x"), task(), marked("y")]));
+    assert_eq!(
+        (&outcome["accepted"], &outcome["unmatched"]),
+        (&json!(4), &json!([{"event_index": 1}, {"event_index": 3}]))
+    );
     assert_eq!(server.metric("session_unmatched", ""), 2);
 }

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream};
+use crate::client::{Server, Stream, lines};
 use crate::support::wait_until;
+use crate::wire::v02;
 
 /// Name and text of every fixture; none, with a note, when the directory is not named.
 fn fixtures() -> Vec<(String, String)> {
@@ -26,12 +27,17 @@ fn fixtures() -> Vec<(String, String)> {
 }
 
 #[test]
-fn every_event_of_every_fixture_is_accepted() {
+fn every_event_of_every_fixture_is_accepted_in_both_versions() {
     for (name, text) in fixtures() {
         let server = Server::plain();
-        let _stream = Stream::first(&server, "s");
-        let count = text.lines().filter(|line| !line.is_empty()).count();
-        assert_eq!(server.outcome("s", &text), json!({"accepted": count, "rejected": 0, "errors": []}), "{name}");
+        let converted: Vec<_> =
+            text.lines().filter(|line| !line.is_empty()).map(|line| v02(serde_json::from_str(line).unwrap())).collect();
+        for (session, body) in [("old", text), ("new", lines(&converted))] {
+            let _stream = Stream::first(&server, session);
+            let mut outcome = server.outcome(session, body);
+            outcome.as_object_mut().unwrap().remove("unmatched");
+            assert_eq!(outcome, json!({"accepted": converted.len(), "rejected": 0, "errors": []}), "{name}");
+        }
     }
 }
 

@@ -37,5 +37,6 @@ mod restarts;
 mod restore;
 mod streams;
 mod subscriptions;
+mod wire;
 mod worker_failures;
 mod workers;

@@ -1,0 +1,149 @@
+//! Envelope versions, offered heartbeats, unmatched events and npm's `eventsource` (protocol §1, §2).
+
+use std::process::Command;
+use std::slice::from_ref;
+
+use serde_json::{Value, json};
+
+use crate::client::{Server, Stream, ack, event, lines, nack, on_cores, task, task_with, tracked, with};
+use crate::support::postgres::{Postgres, url};
+use crate::support::{Options, skip, wait_until};
+
+pub fn v02(mut event: Value) -> Value {
+    event.as_object_mut().unwrap().remove("aep_version");
+    with(event, "spec_version", "0.2")
+}
+
+#[track_caller]
+fn expect_v02(stream: &mut Stream, kind: &str) -> Value {
+    let received = stream.skip_to(kind);
+    assert_eq!(received, v02(received.clone()));
+    received
+}
+
+fn enrol_v02(server: &Server, session: &str, filter: Value) {
+    server.accept(session, &[event("session.opened", json!({})), event("subscription.requested", filter)].map(v02));
+}
+
+#[test]
+fn each_session_gets_the_events_of_both_versions_in_its_own() {
+    on_cores(|cores| {
+        for filter in [json!({"types": "task.*"}), tracked(), with(tracked(), "prefetch", 9)] {
+            let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
+            server.enrol("old", filter.clone());
+            enrol_v02(&server, "new", filter);
+            let tasks = [(); 4].map(|()| event("task.submitted", json!({"aep_version": "kept"})));
+            let both = with(tasks[3].clone(), "spec_version", 7);
+            server.submit(&[v02(tasks[0].clone())]);
+            let [mut old, mut new] = ["old", "new"].map(|session| Stream::open(&server, session));
+            assert_eq!(expect_v02(&mut new, "session.ready")["payload"]["capabilities"]["spec_version"], "0.2");
+            expect_v02(&mut new, "subscription.created");
+            server.submit(&[tasks[1].clone(), v02(tasks[2].clone()), both.clone()]);
+            for sent in tasks[..3].iter().chain([&both]) {
+                for (stream, expected) in [(&mut old, sent.clone()), (&mut new, v02(sent.clone()))] {
+                    let received = stream.skip_to("task.submitted");
+                    let delivery = &received["delivery"];
+                    assert!(delivery["cursor"].as_str().unwrap().ends_with(&format!(".{}", delivery["sequence"])));
+                    assert_eq!(received, with(expected, "delivery", delivery.clone()));
+                }
+            }
+        }
+    });
+}
+
+fn check_version_survives_a_restart(configure: impl Fn(&mut Options)) {
+    let await_active =
+        |server: &Server| wait_until("the relay is active", || server.get("/aep/api/stats").status == 200);
+    let mut server = Server::start(&configure);
+    await_active(&server);
+    enrol_v02(&server, "s", with(tracked(), "prefetch", 1));
+    let sent = task_with(json!({"backoff_ms": 0}));
+    server.submit(from_ref(&sent));
+    assert!(server.term().success());
+    server.crash_into(&configure);
+    await_active(&server);
+    let mut stream = Stream::open(&server, "s");
+    expect_v02(&mut stream, "session.ready");
+    expect_v02(&mut stream, "task.submitted");
+    server.accept("s", &[v02(nack(&sent, true))]);
+    expect_v02(&mut stream, "event.redelivered");
+    server.accept("s", &[v02(ack(&sent))]);
+    assert_eq!((server.stat("pending"), server.subscriptions().len()), (0, 1));
+}
+
+#[test]
+fn a_sessions_version_survives_a_restart_on_both_databases() {
+    check_version_survives_a_restart(|_| {});
+    let Some(postgres) = Postgres::start() else { return };
+    let url = url(&[postgres.port], "plain?sslmode=disable");
+    check_version_survives_a_restart(|options| {
+        _ = options.env("AEP_SESSION_DATABASE_URL", &url).env("AEP_LEASE_TIME", 120)
+    });
+}
+
+#[test]
+fn a_client_that_opens_its_stream_first_can_choose_the_version() {
+    let server = Server::plain();
+    expect_v02(&mut Stream::with(&server, &[("session_id", "a"), ("spec_version", "0.2")], &[]), "session.ready");
+    assert_eq!(server.get("/aep/events?spec_version=0.3").status, 400);
+    let mut stream = Stream::first(&server, "b");
+    enrol_v02(&server, "b", tracked());
+    expect_v02(&mut stream, "session.ready");
+}
+
+#[test]
+fn each_version_has_its_own_number_and_types() {
+    let server = Server::plain();
+    let command = event("command.requested", json!({}));
+    for (sent, code) in [
+        (v02(command.clone()), Value::Null),
+        (command, json!("invalid_event_type")),
+        (v02(event("command.unknown", json!({}))), json!("invalid_event_type")),
+        (with(v02(task()), "spec_version", "0.1"), json!("unsupported_version")),
+        (with(v02(task()), "spec_version", 0.2), json!("invalid_envelope")),
+    ] {
+        assert_eq!(server.outcome("local", sent.to_string())["errors"][0]["error"]["code"], code, "{sent}");
+    }
+}
+
+#[test]
+fn a_heartbeat_interval_under_capabilities_is_honoured() {
+    let server = Server::plain();
+    let offer = |kind, interval: Value| event(kind, json!({"capabilities": {"heartbeat_interval_ms": interval}}));
+    let interval = |event: Value| event["payload"]["capabilities"]["heartbeat_interval_ms"].clone();
+    server.accept("s", &[offer("session.opened", json!(2000)), offer("session.opened", json!("soon"))]);
+    let mut stream = Stream::open(&server, "s");
+    assert_eq!(interval(stream.event("session.ready")), 2000);
+    server.accept("s", &[offer("session.ready", json!(1000))]);
+    assert_eq!(interval(stream.skip_to("capabilities.changed")), 1000);
+}
+
+#[test]
+fn the_response_lists_tracked_events_that_no_tracked_subscription_matches() {
+    on_cores(|cores| {
+        let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
+        server.enrol("worker", tracked());
+        server.enrol("watcher", json!({"types": "tool.*"}));
+        let call = event("tool.call.requested", json!({}));
+        let [matched, unmatched] =
+            [task(), call.clone()].map(|one| with(one, "delivery", json!({"mode": "at_least_once"})));
+        let outcome = server.outcome("local", lines(&[matched, unmatched, call]));
+        assert_eq!(outcome, json!({"accepted": 3, "rejected": 0, "errors": [], "unmatched": [{"event_index": 1}]}));
+    });
+}
+
+#[test]
+fn eventsource_loses_nothing_if_it_is_cut_before_its_first_event() {
+    let Some(modules) = std::env::var_os("AEP_EVENTSOURCE_MODULES") else {
+        return skip("eventsource", "npm install eventsource, and set AEP_EVENTSOURCE_MODULES to its node_modules");
+    };
+    let server = Server::plain();
+    let _first = Stream::first(&server, "s");
+    let tasks = [task(), task(), task()];
+    let mut node = Command::new("node");
+    node.env("NODE_PATH", modules).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sessions/cut_early.mjs"));
+    let output =
+        node.arg(format!("http://{}/aep/events?session_id=s", server.address())).arg(lines(&tasks)).output().unwrap();
+    let received: Vec<_> = str::from_utf8(&output.stdout).unwrap().lines().collect();
+    assert_eq!(tasks.map(|task| task["id"].clone())[..], received[..], "{output:?}");
+}
