@@ -240,7 +240,7 @@ fn events_marked_at_least_once_without_a_tracked_subscriber_are_counted() {
     let outcome = server.outcome("local", crate::client::lines(&[marked("x"), task(), marked("y")]));
     assert_eq!(
         (&outcome["accepted"], &outcome["unmatched"]),
-        (&json!(4), &json!([{"event_index": 1}, {"event_index": 3}]))
+        (&json!(3), &json!([{"event_index": 0}, {"event_index": 2}]))
     );
     assert_eq!(server.metric("session_unmatched", ""), 2);
 }

@@ -12,6 +12,11 @@ pub(crate) enum SendLane {
 }
 
 impl SendLane {
+    #[cfg(test)]
+    pub(crate) const fn is_ingest(self) -> bool {
+        matches!(self, Self::Ingest | Self::IngestReserved)
+    }
+
     pub(crate) fn send<M>(self, out: &mut dyn Post<M>, to: CoreId, mail: M) {
         match self {
             Self::Ingest => out.mail_ingest(to, mail),
