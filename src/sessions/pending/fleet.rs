@@ -38,11 +38,16 @@ pub(super) struct WorkerFleet {
 
 impl Deliveries {
     /// Returns a worker's leases with their send order, oldest first.
-    pub(crate) fn held_by(&self, worker: WorkerId) -> Vec<(u64, PendingKey)> {
+    pub(super) fn held_by(&self, worker: WorkerId) -> Vec<(u64, PendingKey)> {
         self.fleet.workers.get(&worker).into_iter().flat_map(|worker| &worker.leases).copied().collect()
     }
 
+    pub(crate) fn has_record(&self, worker: WorkerId) -> bool {
+        self.fleet.workers.contains_key(&worker)
+    }
+
     pub(crate) fn next_removal(&self) -> Option<(Deadline, WorkerId)> {
+        self.fleet.removals.first_key_value()?;
         let is_idle = |id| self.fleet.workers.get(id).is_none_or(|worker| worker.leases.is_empty());
         let running = self.fleet.removals.iter().filter(|(id, (_, grace))| grace.is_some() || is_idle(*id));
         running.map(|(id, (at, _))| (*at, *id)).min()
@@ -138,7 +143,8 @@ impl Deliveries {
         };
         (worker.missed, worker.has_missed_several) = (None, false);
         if resumed.is_none() {
-            (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(1), Some(now));
+            let was_busy = u8::from(!worker.leases.is_empty());
+            (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(was_busy), Some(now));
             (worker.first_task_at, worker.stays_from) = (None, None);
         }
         let mut lost = Vec::new();

@@ -161,6 +161,7 @@ impl Deliveries {
             keys.extend(named.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription }));
         }
         let (mut examined, mut is_held) = (keys.len(), false);
+        let is_unambiguous = keys.iter().all(|key| key.sequence == keys[0].sequence);
         let mut earliest = BTreeMap::new();
         for key in keys {
             if self.restart_timeout(key, now) {
@@ -172,7 +173,7 @@ impl Deliveries {
                 self.change(key, |entry| {
                     if own.is_some() {
                         entry.confirm();
-                        entry.is_started = true;
+                        entry.is_started |= is_unambiguous;
                     }
                     let order = earliest.entry(entry.worker).or_insert(entry.order);
                     *order = entry.order.min(*order);

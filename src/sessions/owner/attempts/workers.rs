@@ -39,8 +39,8 @@ pub(crate) fn note_alive(desk: &mut Desk, at: Moment, of: SessionRef, name: &str
     }
 }
 
-/// Removes a stream. A named worker that is not draining keeps its leases: for `grace`, or until they run out if the
-/// relay dismissed it.
+/// Removes a stream. A named worker that is not draining keeps its health and leases: for `grace`, or until they run
+/// out if the relay dismissed it.
 pub(crate) fn leave(
     desk: &mut Desk,
     at: Moment,
@@ -61,7 +61,7 @@ pub(crate) fn leave(
         session.deliveries.note_broken_stream(viewer.worker);
     }
     let may_return = viewer.name.is_some() && !viewer.is_draining && (viewer.is_dismissed || !grace.is_zero());
-    if may_return && !session.deliveries.held_by(viewer.worker).is_empty() {
+    if may_return && session.deliveries.has_record(viewer.worker) {
         session.deliveries.await_return(viewer.worker, (!viewer.is_dismissed).then_some(grace), at.now);
         session.last_traffic = at.now;
         return session.viewers.suspend(stream);

@@ -285,11 +285,8 @@ impl OpenSession {
         if self.has_ended() {
             return self.fetched.again_at;
         }
-        let (mut queued, mut worker) = (None, None);
-        if !self.deliveries.queues().is_empty() {
-            queued = self.next_queued(self.last_traffic).filter(|_| !self.fetched.is_coming).map(|(at, ..)| at);
-            worker = self.deliveries.next_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
-        }
+        let queued = self.next_queued(self.last_traffic).filter(|_| !self.fetched.is_coming).map(|(at, ..)| at);
+        let worker = self.deliveries.next_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
         let [grace, idle] = match self.dormancy {
             Some(_) => [self.expires_at(), None],
             None => [self.grace_ends(limits), self.idle_ends(limits)],
