@@ -3,7 +3,7 @@
 //! Only streams and the logs in memory are lost. After a clean stop, a log continues with its next sequence. After a
 //! crash, it skips every sequence that may have been used.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +16,7 @@ use crate::wire::json;
 
 use super::Sessions;
 use super::announce::REPLAY_WINDOW;
+use super::event::EnvelopeVersion;
 use super::filter::SessionFilter;
 use super::mail::{SessionName, SessionRef};
 use super::mode::DeliveryMode;
@@ -70,17 +71,23 @@ pub(crate) fn recover_at<E>(
     for row in found.sessions {
         let (core, incarnation) = (core_of(&row.name), row.incarnation);
         let owner = &mut cores[core].owner;
-        let of = restore_session(owner, row, states.get(&incarnation), at);
-        let rows = subscriptions.remove(&incarnation).into_iter().flatten();
-        let (mut superseded, current): (Vec<_>, Vec<_>) = rows.partition(|row| row.mode == SUPERSEDED);
+        let mut rows = subscriptions.remove(&incarnation).unwrap_or_default();
+        let version =
+            rows.extract_if(.., |row| row.mode == rows::VERSION_MODE).find_map(|row| EnvelopeVersion::of(&row.id));
+        let of = restore_session(owner, row, states.get(&incarnation), version.unwrap_or_default(), at);
+        let (mut superseded, current): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.mode == SUPERSEDED);
         current.into_iter().for_each(|row| restore_subscription(owner.desk(), of, row, at));
         superseded.sort_by_key(|row| row.number);
         superseded.into_iter().for_each(|row| updates::restore(owner.desk(), of, row));
         owners.insert(incarnation, (core, of));
     }
+    let arrivals: BTreeMap<_, _> =
+        state.arrivals.iter().map(|row| ((row.session, row.last_sequence), row.last_arrived_at_ms)).collect();
     each_pending(&mut |row| {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            restore_delivery(cores[core].owner.desk(), of, row, at);
+            let arrival = arrivals.range((row.session, row.sequence)..=(row.session, u64::MAX)).next();
+            let arrived_ms = arrival.map_or(milliseconds(at.time), |(_, ms)| *ms);
+            restore_delivery(cores[core].owner.desk(), of, row, arrived_ms, at);
         }
     })?;
     for row in state.leases {
@@ -92,7 +99,7 @@ pub(crate) fn recover_at<E>(
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
         let Some(session) = cores[core].owner.desk().book.get_mut(of) else { continue };
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
-        session.deliveries.restore_worker_failures(key, row.worker_failures);
+        session.deliveries.restore_suspect(key);
     }
     for row in state.recent {
         // The wall clock may have been set back since the row was written.
@@ -153,6 +160,7 @@ fn restore_session(
     owner: &mut SessionOwner,
     row: SessionRow,
     state: Option<&SessionStateRow>,
+    version: EnvelopeVersion,
     at: Moment,
 ) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
@@ -166,6 +174,7 @@ fn restore_session(
     }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
+    session.version = version;
     session.created_at_ms = row.created_at_ms;
     session.stage = if state.is_none_or(|state| state.is_ready) { SessionStage::Ready } else { SessionStage::Opened };
     session.reserved = row.sequence_reserved + SEQUENCES_RESERVED;
@@ -232,14 +241,14 @@ fn restore_subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, a
     desk.subscribers.enter(&desk.book, SubscriptionRef { session: of, number: row.number });
 }
 
-fn restore_delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, at: Moment) {
+fn restore_delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, arrived_ms: u64, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);
     let expires_at = row.expires_at_ms.map(|wall_ms| deadline(wall_ms, at));
     let policy = row.policy.map_or_else(RetryPolicy::default, policy);
     let pending = Pending::new(&row.event_id, policy, expires_at, row.previous_sequence);
-    let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(0), at.now).interrupted();
+    let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(arrived_ms), at.now).interrupted();
     session.deliveries.track(PendingKey { sequence: row.sequence, subscription: row.subscription }, pending);
 }
 

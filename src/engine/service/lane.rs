@@ -12,6 +12,7 @@ pub(crate) enum SendLane {
 }
 
 impl SendLane {
+    #[cfg(test)]
     pub(crate) const fn is_ingest(self) -> bool {
         matches!(self, Self::Ingest | Self::IngestReserved)
     }

@@ -45,8 +45,10 @@ use crate::protocol::moment::Moment;
 use crate::store::{StoreAnswer, StoreHandle};
 
 use super::admin::questions::AdminPart;
+use super::mail::decoded::{DecodedMail, ForOwner};
+use super::mail::notice::{SessionNotice, StreamOptions};
 use super::mail::{Attach, Attached, Outbound, PostRefusal, SessionMail, SessionRef};
-use super::pending::workers::Departure;
+use super::pending::fleet::Departure;
 use super::shared::SessionsShared;
 use attempts::budget::TimerBudget;
 use attempts::{HELD_TIME, dispatch, workers};
@@ -74,8 +76,8 @@ pub struct SessionOwner {
     endings: VecDeque<SessionEnding>,
     /// Streams whose next page waits for the store, by session.
     stalled: HashMap<SessionRef, Vec<LogReader>>,
-    /// The `worker_id` of each stream whose request to attach is still queued.
-    worker_names: HashMap<(CoreId, ConnId), Arc<str>>,
+    /// The options of each stream whose request to attach is still queued.
+    stream_options: HashMap<(CoreId, ConnId), StreamOptions>,
     replays: Vec<LogReplay>,
     /// The batch that the message at the head of the queue is delivering.
     fanout: Option<BatchFanout>,
@@ -104,7 +106,7 @@ impl SessionOwner {
             desk: Desk::new(core, shared, store),
             endings: VecDeque::new(),
             stalled: HashMap::new(),
-            worker_names: HashMap::new(),
+            stream_options: HashMap::new(),
             replays: Vec::new(),
             fanout: None,
             timers: TimerBudget::default(),
@@ -123,8 +125,13 @@ impl SessionOwner {
         &mut self.desk
     }
 
-    /// Handles a message. Returns any unfinished rest, which must be handled first in the next iteration.
+    /// Handles a message for an owner. Returns any unfinished rest, which must be handled first in the next iteration.
     pub fn take(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: SessionMail) -> Option<SessionMail> {
+        let DecodedMail::Owner(message) = mail.decode() else { return None };
+        self.handle(at, sent, from, message).map(SessionMail::from)
+    }
+
+    pub(super) fn handle(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: ForOwner) -> Option<ForOwner> {
         self.desk.spent = 0;
         self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.desk, at));
         if self.fanout.is_some() {
@@ -132,22 +139,25 @@ impl SessionOwner {
         }
         let mut rest = None;
         match mail {
-            SessionMail::Post(part) => rest = self.post(at, sent, from, part).map(SessionMail::Post),
-            SessionMail::Routed(routed) => rest = self.take_routed(at, sent, routed).map(SessionMail::Routed),
-            SessionMail::Attach(wanted) => self.attach(at, sent, from, *wanted),
-            SessionMail::ReadOn { conn, session, from: place } => {
+            ForOwner::Post(part) => rest = self.post(at, sent, from, part).map(ForOwner::Post),
+            ForOwner::Routed(routed) => rest = self.take_routed(at, sent, routed).map(ForOwner::Routed),
+            ForOwner::Attach(wanted) => self.attach(at, sent, from, *wanted),
+            ForOwner::ReadOn { conn, session, from: place } => {
                 self.read_on(at, sent, LogReader::go_on(session, (from, conn), place));
             }
-            SessionMail::Taken { session } => {
+            ForOwner::Taken { session } => {
                 self.replays.iter_mut().for_each(|replay| replay.on_taken(session, from));
                 if let Some(open) = self.desk.book.get_mut(session) {
                     open.viewers.confirm(from);
                 }
             }
-            SessionMail::Detach { conn, session } => self.detach(at, from, conn, session),
-            SessionMail::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
-            SessionMail::Store(answer) => self.on_store_answer(at, sent, answer),
-            _ => debug_assert!(false, "the message was passed to the wrong handler"),
+            ForOwner::Detach { conn, session } => self.detach(at, from, conn, session),
+            ForOwner::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
+            ForOwner::Store(answer) => self.on_store_answer(at, sent, answer),
+            ForOwner::Notice(SessionNotice::Options { conn, options }) => {
+                _ = self.stream_options.insert((from, conn), options)
+            }
+            ForOwner::Notice(SessionNotice::Dismissed { conn, session }) => self.note_dismissed(from, conn, session),
         }
         self.route_announcements(at, sent);
         self.is_mid_message = rest.is_some() && self.fanout.is_none();
@@ -169,13 +179,8 @@ impl SessionOwner {
         std::mem::take(&mut self.deletion_results)
     }
 
-    /// Records the name of a stream whose request to attach follows.
-    pub(super) fn name_worker(&mut self, core: CoreId, conn: ConnId, name: Arc<str>) {
-        self.worker_names.insert((core, conn), name);
-    }
-
     /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
-    pub(super) fn note_dismissed(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
+    fn note_dismissed(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
         if let Some(viewer) = self.desk.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
             viewer.is_dismissed = true;
         }
@@ -220,25 +225,28 @@ impl SessionOwner {
     /// Attaches a stream, opening the session if necessary, and sends its first page.
     fn attach(&mut self, at: Moment, sent: &mut Outbound, core: CoreId, wanted: Attach) {
         let Attach { conn, session: name, heartbeat, last_event_id } = wanted;
-        let worker = self.worker_names.remove(&(core, conn));
+        let options = self.stream_options.remove(&(core, conn)).unwrap_or_default();
         let refusal = |status, message: &'static str| Err(PostRefusal { status, message: message.into() });
         let found = match self.desk.book.find(&name, at.now) {
             SessionStanding::Open(session) => Ok(session),
             SessionStanding::Foreign => refusal(404, "session_id: no such session"),
             SessionStanding::Ended(SessionEnd::Closed) => refusal(410, posts::CLOSED_BY_CLIENT),
             SessionStanding::Ended(SessionEnd::Left) | SessionStanding::Unknown => {
-                lives::open(&mut self.desk, at, &name, heartbeat)
+                lives::open_in(&mut self.desk, at, &name, heartbeat, options.version)
             }
         };
         let session = match found {
             Ok(session) => session,
             Err(refusal) => return sent.push_back((core, SessionMail::Attached { conn, attached: Err(refusal) })),
         };
+        if let Some(version) = options.version {
+            lives::set_version(&mut self.desk, at, session, version);
+        }
         if let Some(interval) = heartbeat {
             lives::set_heartbeat(&mut self.desk, at, sent, session, interval);
         }
         self.route_announcements(at, sent);
-        workers::attach(&mut self.desk, at, session, (core, conn), worker);
+        workers::attach(&mut self.desk, at, session, (core, conn), options);
         let Some(open) = self.desk.book.get(session) else { return };
         let attached = Ok(Attached { session, heartbeat: open.heartbeat });
         sent.push_back((core, SessionMail::Attached { conn, attached }));
@@ -282,7 +290,7 @@ impl SessionOwner {
             return;
         }
         let why = if self.is_draining { Departure::Orderly } else { Departure::Failure };
-        workers::disconnect(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
+        workers::leave(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if session.viewers.is_empty() {
             // The next stream starts with all pending deliveries anyway.
@@ -325,8 +333,8 @@ impl SessionOwner {
             if history::retry_failed_read(&mut self.desk, at, session) {
                 self.resume(at, sent, session);
             }
-            workers::run_timers(&mut self.desk, at, session);
             attempts::handle_due(&mut self.desk, at, session, &mut left);
+            workers::run_timers(&mut self.desk, at, session);
             dispatch::send_queued(&mut self.desk, at, session);
             routing::trim_history(&mut self.desk, at, session);
             self.check_timeouts(at, sent, session);
@@ -435,7 +443,7 @@ impl SessionOwner {
     #[cfg(test)]
     pub(in crate::sessions) fn check_empty(&self) {
         assert!(self.is_idle() && self.endings.is_empty() && self.replays.is_empty(), "{self:?}");
-        assert!(self.worker_names.is_empty(), "{self:?}");
+        assert!(self.stream_options.is_empty(), "{self:?}");
         assert!(self.stalled.is_empty() && self.desk.announcer.is_silent(), "{self:?}");
         self.desk.book.check_empty();
         self.desk.subscribers.check_empty();

@@ -17,10 +17,11 @@ use super::viewers::Viewers;
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce::REPLAY_WINDOW;
 use crate::sessions::endpoints::LOCAL;
-use crate::sessions::event::{AttemptStamp, SessionEvent};
+use crate::sessions::event::{AttemptStamp, EnvelopeVersion, SessionEvent};
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionName;
 use crate::sessions::mode::DeliveryMode;
+use crate::sessions::pending::workers::WorkerId;
 use crate::sessions::pending::{Attempt, Deliveries, PendingKey};
 
 /// The memory charged for a pending delivery, including its event id.
@@ -101,6 +102,11 @@ pub struct OpenSession {
     pub(crate) dormancy: Option<Dormancy>,
     /// The subscriptions and bytes that it last added to the totals for dormant sessions.
     pub(crate) counted_dormant: (usize, usize),
+    /// Since when its oldest ready task has waited, as last recorded by the session table.
+    pub(crate) waiting_since_ms: Option<u64>,
+    /// The version in which its streams get events.
+    pub(crate) version: EnvelopeVersion,
+    pub(crate) is_version_unsaved: bool,
     /// Its replayable history from before the last restart, oldest first.
     pub(crate) restored: VecDeque<HistorySpan>,
     /// The highest sequence that a live stream may have received with an `id:` line.
@@ -225,6 +231,9 @@ impl OpenSession {
             counted_dormant: (0, 0),
             restored: VecDeque::new(),
             last_shown: 0,
+            version: EnvelopeVersion::V01,
+            is_version_unsaved: false,
+            waiting_since_ms: None,
             held: HeldEvents::default(),
             superseded: Vec::new(),
         }
@@ -276,9 +285,8 @@ impl OpenSession {
         if self.has_ended() {
             return self.fetched.again_at;
         }
-        let queued = self.next_queued().filter(|_| !self.fetched.is_coming);
-        let queued = queued.map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
-        let worker = self.deliveries.next_worker_timer().map(|(at, ..)| at);
+        let queued = self.next_queued(self.last_traffic).filter(|_| !self.fetched.is_coming).map(|(at, ..)| at);
+        let worker = self.deliveries.next_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
         let [grace, idle] = match self.dormancy {
             Some(_) => [self.expires_at(), None],
             None => [self.grace_ends(limits), self.idle_ends(limits)],
@@ -287,16 +295,11 @@ impl OpenSession {
     }
 
     /// Returns the next delivery that a work queue can send to a live stream, and from when.
-    pub(crate) fn next_queued(&self) -> Option<(Deadline, PendingKey)> {
+    pub(crate) fn next_queued(&self, now: Now) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
         if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
-        self.deliveries.next_queued(self.viewers.workers(), self.has_responsive_worker())
-    }
-
-    /// Returns false if all connected workers have let a lease run out and have shown no life since.
-    pub(crate) fn has_responsive_worker(&self) -> bool {
-        self.deliveries.has_responsive(self.viewers.staying_workers())
+        self.deliveries.next_queued(self.viewers.workers(), self.viewers.staying_workers(), now)
     }
 
     /// Returns when a dormant session ends. Without subscriptions, it ends at once.
