@@ -205,7 +205,8 @@ impl StreamCatalog {
                 None if had_unlisted => continue,
                 None => {}
                 Some(later) => {
-                    if !session.append(*later) {
+                    let is_in_order = session.append(*later);
+                    if !is_in_order {
                         self.disordered = self.disordered.max(session.last_arrival());
                     }
                 }

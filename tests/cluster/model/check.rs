@@ -84,7 +84,7 @@ impl<'a> ExpectedReplay<'a> {
                 expected.events = model.sessions().iter().flat_map(|name| model.held(name)).filter(is_wanted).collect()
             }
         }
-        if matches!(start, Start::CursorStart) {
+        if matches!(start, Start::CursorAtBeginning) {
             expected.repeatable = model.repeatable(0).filter(is_wanted).collect();
         }
         expected

@@ -140,7 +140,7 @@ fn start_member(start: &Start, cursor: &str) -> Option<(&'static str, Value)> {
         Start::Unspecified => None,
         Start::FromAll => Some(("from", json!("all"))),
         Start::Positions(positions) => Some(("from", positions.iter().map(entry).collect())),
-        Start::CursorStart => Some(("cursor", json!("start"))),
+        Start::CursorAtBeginning => Some(("cursor", json!("start"))),
         Start::Cursor(_) => Some(("cursor", json!(cursor))),
     }
 }

@@ -123,7 +123,7 @@ pub enum Start {
     Unspecified,
     FromAll,
     Positions(Vec<(String, Position)>),
-    CursorStart,
+    CursorAtBeginning,
     /// A cursor from an earlier answer. 0 is the latest.
     Cursor(usize),
 }

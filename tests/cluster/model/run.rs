@@ -176,7 +176,7 @@ impl Run {
         let mut replayed = Ok(());
         if !reads_only_memory {
             let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
-            let has_end_mark = matches!(subscription.start, Start::Cursor(_) | Start::CursorStart);
+            let has_end_mark = matches!(subscription.start, Start::Cursor(_) | Start::CursorAtBeginning);
             let items = feed.read(|items| !has_end_mark && expected.is_covered_by(items));
             replayed = expected.check(&items);
             self.save_cursor(&items);

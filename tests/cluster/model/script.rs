@@ -182,7 +182,7 @@ impl Script {
         let start = match self.random.below(12) {
             0 if !is_live => Start::Unspecified,
             0 | 1 => Start::FromAll,
-            2 => Start::CursorStart,
+            2 => Start::CursorAtBeginning,
             3..8 => self.positions(&view),
             _ => self.cursor(),
         };
