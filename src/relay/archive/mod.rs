@@ -196,8 +196,7 @@ impl ArchiveWorker {
         if let Ok((bytes, _)) = self.database.size() {
             self.metrics.history_bytes.set(bytes);
         }
-        let oldest_ms = self.database.oldest_ms().unwrap_or(now_ms);
-        self.metrics.history_span_seconds.set(now_ms.saturating_sub(oldest_ms) / 1000);
+        self.metrics.history_span_seconds.set(self.database.span_ms(now_ms) / 1000);
     }
 
     fn write(&mut self, mut batches: Vec<(CoreId, Box<OwnedBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {

@@ -99,6 +99,8 @@ pub(crate) struct HistoryDatabase {
     new_processes: Vec<ProcessRow>,
     /// The segments by their lowest possible arrival number.
     segments: BTreeMap<u64, SegmentTable>,
+    /// The time of day at which this process last checked the age limit.
+    clock_ms: Option<u64>,
     /// The bytes in the newest segment.
     segment_bytes: u64,
     /// The bytes appended since the file's size was last checked.
@@ -193,6 +195,7 @@ impl HistoryDatabase {
             has_unsaved_bounds: false,
             new_processes: Vec::new(),
             segments: BTreeMap::new(),
+            clock_ms: None,
             segment_bytes: 0,
             unchecked_bytes: 0,
             unindexed: HashMap::new(),
@@ -429,6 +432,7 @@ impl HistoryDatabase {
     pub(crate) fn forget_memory(&mut self) {
         self.new_processes.clear();
         self.fails_commits = false;
+        self.clock_ms = None;
         self.load().unwrap();
     }
 

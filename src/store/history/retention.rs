@@ -15,16 +15,16 @@ impl HistoryDatabase {
         self.segments.iter().filter(|(_, segment)| segment.removal_cause.is_none())
     }
 
-    /// Returns the time of day at which the oldest segment stopped taking events, or will stop.
-    pub(crate) fn oldest_ms(&self) -> Option<u64> {
-        self.retained_segments().next().map(|(_, oldest)| oldest.aged_from_ms())
+    /// Returns the age of the oldest retained segment.
+    pub(crate) fn span_ms(&self, now_ms: u64) -> u64 {
+        self.retained_segments().next().map_or(0, |(_, oldest)| oldest.age_ms(now_ms))
     }
 
     /// Expires the segments that are too old.
     pub(crate) fn expire_by_age(&mut self, now_ms: u64) -> HistoryResult<()> {
         self.refresh()?;
         self.correct_segment_times(now_ms)?;
-        let is_old = |segment: &SegmentTable| segment.aged_from_ms().saturating_add(self.limits.age_ms()) <= now_ms;
+        let is_old = |segment: &SegmentTable| segment.age_ms(now_ms) >= self.limits.age_ms();
         match self.retained_segments().take_while(|(_, segment)| is_old(segment)).last() {
             Some((&last, _)) => self.expire_until(last, RemovalCause::Age),
             None => Ok(()),

@@ -72,7 +72,7 @@ const INDEXES: &str = "
     ALTER TABLE state ADD COLUMN tombstone_bytes INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE state ADD COLUMN needs_scrub INTEGER NOT NULL DEFAULT 0;
     UPDATE state SET erased_until = max(erased_until, removed_until), indexed_until = removed_until;
-    ALTER TABLE segment ADD COLUMN doubted_ms INTEGER;
+    ALTER TABLE segment ADD COLUMN doubted_ms INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE segment ADD COLUMN removal_cause INTEGER;
     DROP INDEX session_by_first_arrival;
     DROP INDEX session_by_last_arrival;

@@ -1,16 +1,22 @@
 //! Opens and closes segments, and keeps the times from which they age.
 //!
-//! If a segment was opened in the future, the clock was wrong then or is wrong now. The segment then ages from the moment
-//! when that was noticed, but keeps its own times in case the clock returns to them.
+//! If a segment was opened in the future, the clock was wrong then or is wrong now. The segment then ages by the time
+//! for which the relay runs. Restarts and jumps of the clock add nothing, because either can be a correction.
 
 use rusqlite::params;
 
 use super::HistoryDatabase;
 use super::append::ROW_BYTES;
 use super::checksum::{ERASED_SUM, SegmentRow};
+use super::limits::RetentionLimits;
 use super::rows::{EventPlace, HistoryResult, RemovalCause, RemovedAmount, unsigned};
 use super::schema::SEGMENT_COLUMNS;
 use super::upkeep::STEP_BYTES;
+
+/// If the clock advances by more than this between two checks of the age limit, it has jumped.
+const CLOCK_STEP_MS_MAX: u64 = 5000;
+/// A restart loses at most this much of a segment's running time.
+const UNSAVED_MS_MAX: u64 = 60_000;
 
 /// A table of consecutive events, with its statements.
 #[derive(Debug)]
@@ -19,8 +25,8 @@ pub(super) struct SegmentTable {
     opened_ms: u64,
     /// The time of day from which the segment takes no further event.
     closes_ms: u64,
-    /// The time of day since which `opened_ms` has been in the future.
-    doubted_ms: Option<u64>,
+    /// For how long the relay has run while `opened_ms` was in the future. The file's value can be lower.
+    doubted_ms: u64,
     /// Set once the segment has expired.
     pub(super) removal_cause: Option<RemovalCause>,
     /// False for a segment of schema 2, which takes no further event.
@@ -37,7 +43,7 @@ impl SegmentTable {
         Self {
             opened_ms,
             closes_ms,
-            doubted_ms: None,
+            doubted_ms: 0,
             removal_cause: None,
             has_labels,
             insert: format!(
@@ -48,9 +54,13 @@ impl SegmentTable {
         }
     }
 
-    /// Returns the time of day from which the age limit counts.
-    pub(super) fn aged_from_ms(&self) -> u64 {
-        self.doubted_ms.unwrap_or(self.closes_ms)
+    fn is_in_future(&self, now_ms: u64, limits: RetentionLimits) -> bool {
+        self.opened_ms.saturating_sub(now_ms) > limits.segment_ms()
+    }
+
+    /// Returns the age to which the age limit applies.
+    pub(super) fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.closes_ms).max(self.doubted_ms)
     }
 }
 
@@ -62,7 +72,7 @@ impl HistoryDatabase {
             let first = unsigned(row, 0)?;
             let has_labels = self.connection.column_exists(None, format!("event_{first}").as_str(), "label")?;
             let mut segment = SegmentTable::new(first, unsigned(row, 1)?, unsigned(row, 2)?, has_labels);
-            segment.doubted_ms = row.get::<_, Option<i64>>(3)?.map(i64::cast_unsigned);
+            segment.doubted_ms = row.get::<_, i64>(3)?.try_into().unwrap_or(0);
             let cause =
                 |number| if number == RemovalCause::Age as i64 { RemovalCause::Age } else { RemovalCause::Size };
             segment.removal_cause = row.get::<_, Option<i64>>(4)?.map(cause);
@@ -82,8 +92,9 @@ impl HistoryDatabase {
     /// Begins a segment at `arrival`, unless the newest one can take another event.
     pub(super) fn rotate_segment(&mut self, arrival: u64, now_ms: u64) -> rusqlite::Result<()> {
         let newest = self.segments.values().next_back();
-        let open = newest.filter(|newest| now_ms < newest.closes_ms && !self.is_in_future(newest, now_ms));
-        let is_usable = open.is_some_and(|open| open.has_labels && open.removal_cause.is_none());
+        let open = newest.filter(|newest| now_ms < newest.closes_ms && !newest.is_in_future(now_ms, self.limits));
+        let is_usable =
+            open.is_some_and(|open| open.has_labels && open.doubted_ms == 0 && open.removal_cause.is_none());
         if is_usable && self.segment_bytes < self.limits.segment_bytes() {
             return Ok(());
         }
@@ -116,30 +127,28 @@ impl HistoryDatabase {
 
     /// Adjusts the segments to a clock that has jumped, and to a lowered age limit.
     pub(super) fn correct_segment_times(&mut self, now_ms: u64) -> HistoryResult<()> {
-        let changed = self.segments.iter().filter_map(|(first, segment)| {
-            let since_ms = segment.doubted_ms.map_or(now_ms, |doubted| doubted.min(now_ms));
-            let doubted_ms = self.is_in_future(segment, now_ms).then_some(since_ms);
-            (doubted_ms != segment.doubted_ms).then_some((*first, doubted_ms))
-        });
-        let changed: Vec<_> = changed.collect();
+        let step_ms = self.clock_ms.replace(now_ms).and_then(|previous| now_ms.checked_sub(previous));
+        let step_ms = step_ms.filter(|step_ms| *step_ms <= CLOCK_STEP_MS_MAX).unwrap_or(0);
+        let (interval_ms, mut changed) = (self.limits.segment_ms().min(UNSAVED_MS_MAX), Vec::new());
+        for (first, segment) in self.segments.iter_mut().filter(|(_, own)| own.is_in_future(now_ms, self.limits)) {
+            segment.doubted_ms += step_ms;
+            if segment.doubted_ms % interval_ms < step_ms {
+                changed.push([*first, segment.doubted_ms]);
+            }
+        }
         if changed.is_empty() && !self.closes_too_late(now_ms) {
             return Ok(());
         }
         self.remove(|database| {
-            for (first, doubted_ms) in changed {
+            for values in changed {
                 let update = "UPDATE segment SET doubted_ms = ?2 WHERE first_arrival = ?1";
-                database.connection.execute(update, params![first.cast_signed(), doubted_ms.map(u64::cast_signed)])?;
-                database.segments.entry(first).and_modify(|segment| segment.doubted_ms = doubted_ms);
+                database.connection.execute(update, values.map(u64::cast_signed))?;
             }
             if database.closes_too_late(now_ms) {
                 database.close_newest_segment(now_ms)?;
             }
             Ok(())
         })
-    }
-
-    fn is_in_future(&self, segment: &SegmentTable, now_ms: u64) -> bool {
-        segment.opened_ms.saturating_sub(now_ms) > self.limits.segment_ms()
     }
 
     /// Returns one step's worth of a segment's arrival numbers from `start` on, each with what removing its row removes.

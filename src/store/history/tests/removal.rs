@@ -1,5 +1,7 @@
 //! Erasure and expiry in steps, tombstones, and clocks that are wrong.
 
+use proptest::prelude::*;
+
 use super::*;
 
 fn contains(directory: &TemporaryDirectory, text: &str) -> bool {
@@ -95,9 +97,9 @@ fn one_start_with_a_wrong_clock_neither_stops_nor_hastens_later_expiry() {
             database.enforce_limits(now_ms).unwrap();
             append(&mut database, "s", seq, "abc", now_ms).unwrap();
         }
-        let removed = [6000, 7400, 7500].map(|later_ms| {
+        let removed = [1000..=6000, 6000..=7400, 7400..=7500].map(|run| {
             database.forget_memory();
-            database.enforce_limits(NOW_MS + later_ms).unwrap();
+            run.step_by(100).for_each(|later_ms| database.enforce_limits(NOW_MS + later_ms).unwrap());
             database.bounds().removed
         });
         assert_eq!(removed, [u64::from(wrong_ms > 0), 2, 3]);
@@ -113,5 +115,37 @@ fn an_expired_event_is_stored_again_whether_or_not_it_was_indexed() {
         append(&mut database, "s", 2, "abc", 5000).unwrap();
         database.expire_by_age(7000).unwrap();
         assert_eq!([1, 2].map(|seq| append(&mut database, "s", seq, "abc", 7000)), [Ok(true), Ok(false)]);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// Each run has a clock that is right or some days behind, and begins with a restart or a jump.
+    #[test]
+    fn clocks_that_are_behind_expire_an_event_neither_early_nor_never(
+        runs in prop::collection::vec((0..5_u64, any::<bool>(), 0..25_u64), 1..12),
+    ) {
+        const STORED_MS: u64 = 1 << 40;
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        append(&mut database, "s", 0, "abc", STORED_MS).unwrap();
+        let (mut age_ms, mut behind_for_ms) = (0, 0);
+        for (seq, (days, restarts, ticks)) in (1..).zip(runs) {
+            if restarts {
+                database.forget_memory();
+            }
+            let origin_ms = STORED_MS - days * 86_400_000;
+            for tick in 0..=ticks {
+                database.enforce_limits(origin_ms + age_ms + 100 * tick).unwrap();
+            }
+            age_ms += 100 * ticks;
+            behind_for_ms += if days > 0 { 100 * ticks } else { 0 };
+            if database.bounds().removed > 0 {
+                prop_assert!(age_ms >= 6400, "expired after {} ms", age_ms);
+            } else {
+                prop_assert!(behind_for_ms < 6400 && (days > 0 || age_ms < 6500), "kept for {} ms", age_ms);
+            }
+            append(&mut database, "s", seq, "abc", origin_ms + age_ms).unwrap();
+        }
     }
 }
