@@ -77,7 +77,8 @@ const INDEXES: &str = "
     DROP INDEX session_by_first_arrival;
     DROP INDEX session_by_last_arrival;
     ALTER TABLE session RENAME TO old_session;
-    CREATE TABLE name (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE) STRICT;
+    CREATE TABLE name (id INTEGER PRIMARY KEY, name TEXT NOT NULL) STRICT;
+    CREATE TABLE name_order (id INTEGER NOT NULL, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;
     CREATE TABLE session (
         id INTEGER PRIMARY KEY,
         agent INTEGER NOT NULL,

@@ -1,15 +1,21 @@
 //! Rebuilds the tables of names and labels after an erasure, because their pages can hold copies of deleted rows.
 //!
-//! The names are copied to a new table in steps. New sessions get higher ids, so the copy catches up with them. The old
-//! table is then emptied in steps, and `secure_delete` overwrites its pages. The tables that exist show the stage.
+//! The names are copied to new tables in steps. The old tables are then emptied in steps, and `secure_delete`
+//! overwrites their pages. The tables that exist show the stage.
+//!
+//! `name_order` is a table instead of an index of `name`, so that each is rebuilt in the order of its own key. In any
+//! other order, every name would rewrite a page.
+
+use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
 use super::rows::{HistoryResult, unsigned};
-use super::schema::PAGE_BYTES;
 use super::upkeep::STEP_BYTES;
 
-/// What a name is taken to write in addition to its own bytes. Its place in the index is random.
-const NAME_COST_BYTES: u64 = PAGE_BYTES / 8;
+/// The most names that one step copies or deletes in each table.
+const STEP_NAMES: i64 = if cfg!(test) { 16 } else { 2048 };
+/// Each table of names with its key, and the lowest possible key.
+const NAME_TABLES: [(&str, &str, &str); 2] = [("name", "id", "0"), ("name_order", "name", "''")];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScrubStage {
@@ -24,11 +30,33 @@ impl HistoryDatabase {
         Ok(())
     }
 
-    pub(super) fn delete_name(&self, id: u64) -> rusqlite::Result<()> {
-        if self.scrub == Some(ScrubStage::Copying) {
-            self.connection.prepare_cached("DELETE FROM new_name WHERE id = ?1")?.execute([id.cast_signed()])?;
+    pub(super) fn insert_name(&self, id: u64, name: &str) -> rusqlite::Result<()> {
+        // Damage can leave a name without its session. No erasure would find that row once it is replaced.
+        let mut select = self.connection.prepare_cached("SELECT id FROM name_order WHERE name = ?1")?;
+        if let Some(orphan) = select.query_row([name], |row| unsigned(row, 0)).optional()? {
+            self.delete_name(orphan, name)?;
         }
-        self.connection.prepare_cached("DELETE FROM name WHERE id = ?1")?.execute([id.cast_signed()]).map(drop)
+        let current = ["REPLACE INTO name VALUES (?1, ?2)", "REPLACE INTO name_order VALUES (?1, ?2)"];
+        // The copy continues from its highest key, so it finds a higher one itself. A new id is always higher.
+        let copy = "REPLACE INTO new_name_order SELECT ?1, ?2 WHERE ?2 < (SELECT max(name) FROM new_name_order)";
+        for insert in current.into_iter().chain(self.is_copying().then_some(copy)) {
+            self.connection.prepare_cached(insert)?.execute(params![id.cast_signed(), name])?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn delete_name(&self, id: u64, name: &str) -> rusqlite::Result<()> {
+        for table in std::iter::once("name").chain(self.is_copying().then_some("new_name")) {
+            self.connection
+                .prepare_cached(&format!("DELETE FROM {table} WHERE id = ?1"))?
+                .execute([id.cast_signed()])?;
+            self.connection.prepare_cached(&format!("DELETE FROM {table}_order WHERE name = ?1"))?.execute([name])?;
+        }
+        Ok(())
+    }
+
+    fn is_copying(&self) -> bool {
+        self.scrub == Some(ScrubStage::Copying)
     }
 
     /// Takes the next step. An erasure that begins meanwhile needs another round.
@@ -40,32 +68,50 @@ impl HistoryDatabase {
                      DELETE FROM label;
                      INSERT INTO label SELECT * FROM remaining;
                      DROP TABLE remaining;
-                     CREATE TABLE new_name (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE) STRICT;",
+                     CREATE TABLE new_name (id INTEGER PRIMARY KEY, name TEXT NOT NULL) STRICT;
+                     CREATE TABLE new_name_order (id INTEGER NOT NULL, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;",
                 )?;
                 (self.scrub, self.needs_scrub) = (Some(ScrubStage::Copying), false);
             }
-            Some(ScrubStage::Copying) => {
-                let rest = "name WHERE id > (SELECT coalesce(max(id), 0) FROM new_name) ORDER BY id";
-                // The copy must outrun the sessions that publishers begin.
-                let count = self.step_of_names(rest)? + self.new_sessions;
-                let copy = format!("REPLACE INTO new_name SELECT * FROM {rest} LIMIT ?1");
-                self.connection.execute(&copy, [count])?;
-                if self.step_of_names(rest)? == 0 {
-                    let swap = "ALTER TABLE name RENAME TO old_name; ALTER TABLE new_name RENAME TO name";
-                    self.connection.execute_batch(swap)?;
-                    self.scrub = Some(ScrubStage::Emptying);
-                }
-            }
-            Some(ScrubStage::Emptying) => {
-                let rest = "old_name ORDER BY id";
-                let delete = format!("DELETE FROM old_name WHERE id IN (SELECT id FROM {rest} LIMIT ?1)");
-                if self.connection.execute(&delete, [self.step_of_names(rest)?])? == 0 {
-                    self.connection.execute("DROP TABLE old_name", [])?;
-                    self.scrub = None;
-                }
-            }
+            Some(ScrubStage::Copying) => self.copy_names()?,
+            Some(ScrubStage::Emptying) => self.delete_old_names()?,
         }
         self.new_sessions = 0;
+        Ok(())
+    }
+
+    fn copy_names(&mut self) -> rusqlite::Result<()> {
+        let mut is_complete = true;
+        for (table, key, lowest) in NAME_TABLES {
+            let last = format!("(SELECT max({key}) FROM new_{table})");
+            let rest =
+                format!("{table} WHERE {key} >= coalesce({last}, {lowest}) AND {key} IS NOT {last} ORDER BY {key}");
+            // The copy must outrun the sessions that publishers begin.
+            let count = self.step_of_names(&rest)? + self.new_sessions;
+            self.connection.execute(&format!("REPLACE INTO new_{table} SELECT * FROM {rest} LIMIT ?1"), [count])?;
+            is_complete &= !self.connection.prepare(&format!("SELECT 1 FROM {rest}"))?.exists([])?;
+        }
+        if is_complete {
+            for (table, ..) in NAME_TABLES {
+                self.connection.execute(&format!("ALTER TABLE {table} RENAME TO old_{table}"), [])?;
+                self.connection.execute(&format!("ALTER TABLE new_{table} RENAME TO {table}"), [])?;
+            }
+            self.scrub = Some(ScrubStage::Emptying);
+        }
+        Ok(())
+    }
+
+    fn delete_old_names(&mut self) -> rusqlite::Result<()> {
+        let mut deleted = 0;
+        for (table, key, _) in NAME_TABLES {
+            let rest = format!("old_{table} ORDER BY {key}");
+            let delete = format!("DELETE FROM old_{table} WHERE {key} IN (SELECT {key} FROM {rest} LIMIT ?1)");
+            deleted += self.connection.execute(&delete, [self.step_of_names(&rest)?])?;
+        }
+        if deleted == 0 {
+            self.connection.execute_batch("DROP TABLE old_name; DROP TABLE old_name_order")?;
+            self.scrub = None;
+        }
         Ok(())
     }
 
@@ -73,10 +119,11 @@ impl HistoryDatabase {
     fn step_of_names(&self, rest: &str) -> rusqlite::Result<i64> {
         let mut statement = self.connection.prepare(&format!("SELECT octet_length(name) FROM {rest}"))?;
         let (mut rows, mut count, mut bytes) = (statement.query([])?, 0, 0);
-        while bytes < STEP_BYTES
+        while count < STEP_NAMES
+            && bytes < STEP_BYTES / 2
             && let Some(row) = rows.next()?
         {
-            bytes += NAME_COST_BYTES + 2 * unsigned(row, 0)?;
+            bytes += unsigned(row, 0)?;
             count += 1;
         }
         Ok(count)

@@ -1,4 +1,4 @@
-//! Reads and writes the rows of sessions. Names have their own table, which an erasure must rebuild (`scrub.rs`).
+//! Reads and writes the rows of sessions. Names have their own tables, which an erasure must rebuild (`scrub.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,15 +33,16 @@ impl HistoryDatabase {
 
     /// Returns a session's row, which does not include its waiting entries.
     pub(super) fn session_row(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
-        let mut select = self.connection.prepare_cached(select_sessions!("name = ?1"))?;
-        select.query_row([name], StoredSession::of_row).optional()
+        let select = select_sessions!("id = (SELECT id FROM name_order WHERE name = ?1) AND name = ?1");
+        self.connection.prepare_cached(select)?.query_row([name], StoredSession::of_row).optional()
     }
 
     /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
     pub(super) fn selected_sessions(&self, query: &dyn IndexQuery) -> rusqlite::Result<Option<Vec<StoredSession>>> {
         let Some(patterns) = query.patterns(SELECTED_MAX) else { return Ok(None) };
         let (mut names, mut bytes) = (BTreeSet::new(), 0);
-        let mut select = self.connection.prepare_cached("SELECT name FROM name WHERE name >= ?1 ORDER BY name")?;
+        let mut select =
+            self.connection.prepare_cached("SELECT name FROM name_order WHERE name >= ?1 ORDER BY name")?;
         for pattern in patterns {
             match pattern {
                 NamePattern::Exact(name) => _ = names.insert(name.to_owned()),
@@ -84,8 +85,7 @@ impl HistoryDatabase {
     }
 
     pub(super) fn create_session(&mut self, session: &mut StoredSession) -> rusqlite::Result<()> {
-        let values = params![session.id.cast_signed(), session.name];
-        self.connection.prepare_cached("REPLACE INTO name VALUES (?1, ?2)")?.execute(values)?;
+        self.insert_name(session.id, &session.name)?;
         self.save_session(session)
     }
 
@@ -134,7 +134,7 @@ impl HistoryDatabase {
     /// Deletes the row and the name of a session that has no waiting entries.
     pub(super) fn forget_session(&mut self, session: &StoredSession) -> rusqlite::Result<()> {
         self.connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
-        self.delete_name(session.id)?;
+        self.delete_name(session.id, &session.name)?;
         self.names.get_mut().remove(&session.id);
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
         self.bounds.forgotten = self.bounds.forgotten.max(session.last_arrival());

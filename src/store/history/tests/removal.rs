@@ -30,6 +30,7 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
     database.finish_erasures().unwrap();
     assert!(kept.len() > 55 && !contains(&directory, "secret"));
     assert_eq!(listed(&database, &EveryEvent).len(), kept.len());
+    assert!(listed(&database, &EveryEvent).iter().all(|(_, name)| database.session_row(name).unwrap().is_some()));
 }
 
 #[test]
@@ -148,4 +149,24 @@ proptest! {
             append(&mut database, "s", seq, "abc", origin_ms + age_ms).unwrap();
         }
     }
+}
+
+#[test]
+fn an_erasure_among_unordered_names_does_not_write_a_page_for_each() {
+    const SESSIONS: u64 = 3000;
+    let directory = TemporaryDirectory::new();
+    let mut database = open(&directory, LIMITS).unwrap();
+    let name = |number: u64| format!("{:0100}", number.reverse_bits());
+    let fill = |database: &mut HistoryDatabase| {
+        (0..SESSIONS).try_for_each(|number| database.append(&incoming(&name(number), 0, "{}"), 0).map(drop))
+    };
+    database.write(fill).unwrap();
+    database.empty_log().unwrap();
+    database.connection.execute_batch("PRAGMA wal_autocheckpoint = 0").unwrap();
+    assert_eq!(database.begin_erasure(&name(7)), Ok(true));
+    while database.remove_some().unwrap() {}
+    // Copying and deleting in random order would each write about one page per name.
+    let pages = database.directory.file_bytes(LOG_FILE) / schema::PAGE_BYTES;
+    assert!(pages < SESSIONS, "{pages} pages");
+    assert!((0..SESSIONS).all(|number| database.session_row(&name(number)).unwrap().is_some() == (number != 7)));
 }
