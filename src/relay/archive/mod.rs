@@ -64,8 +64,8 @@ pub(crate) struct ArchiveWorker {
     expired: u64,
     removal: RemovalStep,
     unlogged: [UnloggedRemoval; 3],
-    /// The erasures whose clients wait for the end of the removal, each with its client's core.
-    erasures: Vec<(CoreId, Box<Erasure>)>,
+    /// The erasures whose clients wait, each with the round of scrubbing that covers it and its client's core.
+    erasures: Vec<(u64, CoreId, Box<Erasure>)>,
     /// The bytes of new events, halved at every tick.
     recent_bytes: u64,
     ticked_ms: u64,
@@ -162,7 +162,7 @@ impl ArchiveWorker {
                     self.begin_erasure(owner, erasure, post);
                 }
                 ArchiveRequest::ConfirmErasure(client, erasure) => {
-                    self.erasures.push((client, erasure));
+                    self.erasures.push((self.database.covering_scrub(), client, erasure));
                     self.resume_removal();
                 }
             }

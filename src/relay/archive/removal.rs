@@ -71,16 +71,19 @@ impl ArchiveWorker {
         self.removal = *next.as_ref().unwrap_or(&RemovalStep::Idle);
         self.report_removed(Some(now_ms));
         if let Err(error) = next {
-            self.answer_erasures(&Err(error.clone()), post);
-            self.note_outcome(Err(error), now_ms);
-        } else if !self.database.is_erasing() {
+            self.answer_erasures(self.erasures.len(), &Err(error.clone()), post);
+            return self.note_outcome(Err(error), now_ms);
+        }
+        let scrubbed = self.erasures.iter().take_while(|(round, ..)| self.database.has_scrubbed(*round)).count();
+        if scrubbed > 0 || !self.database.is_erasing() {
             let result = self.database.finish_erasures();
-            self.answer_erasures(&result, post);
+            self.answer_erasures(scrubbed, &result, post);
         }
     }
 
-    fn answer_erasures(&mut self, result: &HistoryResult<()>, post: &mut ArchivePost<'_>) {
-        for (client, mut erasure) in self.erasures.drain(..) {
+    /// Answers the `count` erasures that have waited longest.
+    fn answer_erasures(&mut self, count: usize, result: &HistoryResult<()>, post: &mut ArchivePost<'_>) {
+        for (_, client, mut erasure) in self.erasures.drain(..count) {
             if let Err(error) = result {
                 fail(&mut erasure, error);
                 if erasure.was_found {

@@ -55,14 +55,29 @@ impl HistoryDatabase {
 
     /// Returns whether [`HistoryDatabase::remove_some`] has work left for an erasure.
     pub(crate) fn is_erasing(&self) -> bool {
-        self.needs_scrub || self.scrub.is_some()
+        self.scrubs_left() > 0
     }
 
-    /// Takes the last step of the erasures, once nothing else is left of them.
+    fn scrubs_left(&self) -> u64 {
+        // After a rollback, one round may be in progress and another needed, whatever the fields say.
+        if self.is_stale { 2 } else { u64::from(self.scrub.is_some()) + u64::from(self.needs_scrub) }
+    }
+
+    /// Returns the round of scrubbing that covers all erasures that have begun.
+    pub(crate) fn covering_scrub(&self) -> u64 {
+        self.finished_scrubs + self.scrubs_left()
+    }
+
+    /// Returns whether the erasures that `round` covers need only [`HistoryDatabase::finish_erasures`].
+    pub(crate) fn has_scrubbed(&self, round: u64) -> bool {
+        round <= self.finished_scrubs || !self.is_erasing()
+    }
+
+    /// Takes the last step of the erasures that have been scrubbed.
     pub(crate) fn finish_erasures(&mut self) -> HistoryResult<()> {
-        if self.has_remains_in_log && !self.is_erasing() {
+        if self.has_remains_in_log {
             self.empty_log()?;
-            self.has_remains_in_log = false;
+            self.has_remains_in_log = self.is_erasing();
         }
         Ok(())
     }

@@ -131,6 +131,8 @@ pub(crate) struct HistoryDatabase {
     /// Whether a session has been erased since the last scrub began.
     needs_scrub: bool,
     scrub: Option<ScrubStage>,
+    /// The rounds of scrubbing that this process has committed.
+    finished_scrubs: u64,
     /// The sessions that have begun since the last step of a scrub.
     new_sessions: i64,
     /// The latest sessions whose erasure has failed, so that a repeated request reports them as erased.
@@ -212,6 +214,7 @@ impl HistoryDatabase {
             has_remains_in_log: true,
             needs_scrub: false,
             scrub: None,
+            finished_scrubs: 0,
             new_sessions: 0,
             names: RefCell::default(),
             has_remains: true,

@@ -36,9 +36,12 @@ impl HistoryDatabase {
     pub(crate) fn remove_some(&mut self) -> HistoryResult<bool> {
         self.refresh()?;
         if self.is_erasing() {
-            // An expired segment may hold events of an erased session, and the labels must be released before the scrub.
-            let is_busy = self.needs_scrub && (self.delete_expired()? || self.overwrite_some()?);
-            return if is_busy { Ok(true) } else { self.remove(Self::scrub_some).map(|()| true) };
+            // An expired segment may hold events of an erased session, and the labels must be released before a scrub.
+            if self.scrub.is_some() || !(self.delete_expired()? || self.overwrite_some()?) {
+                self.remove(Self::scrub_some)?;
+                self.finished_scrubs += u64::from(self.scrub.is_none());
+            }
+            return Ok(true);
         }
         Ok(self.free_some()? || (self.size()?.0 > self.limits.file_bytes() && self.vacuum(0)?))
     }

@@ -170,3 +170,27 @@ fn an_erasure_among_unordered_names_does_not_write_a_page_for_each() {
     assert!(pages < SESSIONS, "{pages} pages");
     assert!((0..SESSIONS).all(|number| database.session_row(&name(number)).unwrap().is_some() == (number != 7)));
 }
+
+#[test]
+fn an_erasure_finishes_while_later_ones_keep_beginning() {
+    let directory = TemporaryDirectory::new();
+    let mut database = open(&directory, LIMITS).unwrap();
+    let name = |number: usize| format!("secret-{number:02}");
+    (0..60).for_each(|number| _ = append(&mut database, &name(number), 0, &name(number), 0).unwrap());
+    let (mut rounds, mut finished) = (Vec::new(), 0);
+    while finished < 12 {
+        if rounds.is_empty() || database.scrub.is_some() {
+            assert_eq!(database.begin_erasure(&name(rounds.len())), Ok(true));
+            rounds.push(database.covering_scrub());
+        }
+        database.fail_commits(true);
+        assert!(database.remove_some().is_err() && !database.has_scrubbed(rounds[finished]));
+        database.fail_commits(false);
+        assert!(database.remove_some().unwrap() && database.is_erasing());
+        while database.has_scrubbed(rounds[finished]) {
+            database.finish_erasures().unwrap();
+            assert!(!contains(&directory, &name(finished)), "{finished}");
+            finished += 1;
+        }
+    }
+}
