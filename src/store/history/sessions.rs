@@ -39,7 +39,16 @@ impl HistoryDatabase {
 
     /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
     pub(super) fn selected_sessions(&self, query: &dyn IndexQuery) -> rusqlite::Result<Option<Vec<StoredSession>>> {
-        let Some(patterns) = query.patterns(SELECTED_MAX) else { return Ok(None) };
+        self.select_up_to(SELECTED_MAX, query)
+    }
+
+    /// Returns the wanted sessions, unless the query's patterns cover more than `count_max`.
+    pub(super) fn select_up_to(
+        &self,
+        count_max: usize,
+        query: &dyn IndexQuery,
+    ) -> rusqlite::Result<Option<Vec<StoredSession>>> {
+        let Some(patterns) = query.patterns(count_max) else { return Ok(None) };
         let (mut names, mut bytes) = (BTreeSet::new(), 0);
         let mut select =
             self.connection.prepare_cached("SELECT name FROM name_order WHERE name >= ?1 ORDER BY name")?;
@@ -51,7 +60,7 @@ impl HistoryDatabase {
                     while let Some(name) = rows.next().transpose()?.filter(|name| name.starts_with(prefix)) {
                         bytes += name.len();
                         names.insert(name);
-                        if names.len() > SELECTED_MAX || bytes > SELECTED_BYTES_MAX {
+                        if names.len() > count_max || bytes > SELECTED_BYTES_MAX {
                             return Ok(None);
                         }
                     }

@@ -13,6 +13,8 @@ use super::rows::{EventPlace, HistoryResult, PlaceOrder, StoredSession, clamped,
 
 /// The sessions and blocks that one commit rewrites.
 const STEP_ROWS: usize = if cfg!(test) { 3 } else { 32 };
+/// A search for losses ignores the patterns of a query that has more than this many.
+const PATTERNS_MAX: usize = 4096;
 
 /// Takes an expired event out of its session's summary.
 fn subtract(session: &mut StoredSession, place: &EventPlace) {
@@ -84,7 +86,13 @@ impl HistoryDatabase {
             let session = self.without_removed(session.clone())?;
             if session.removed_arrival > after { visit(&session) } else { Ok(true) }
         };
-        let selected = self.selected_sessions(query)?;
+        let mut selected = self.selected_sessions(query)?;
+        if selected.is_none() && query.patterns(PATTERNS_MAX).is_some() {
+            // Read the wanted sessions or those with a loss, whichever are fewer. Counting reads only an index.
+            let count = "SELECT count(*) FROM session WHERE removed_arrival > ?1 AND removed_arrival > 0";
+            let lossy: u32 = self.connection.prepare_cached(count)?.query_row([clamped(after)], |row| row.get(0))?;
+            selected = self.select_up_to(lossy as usize, query)?;
+        }
         for session in self.selected_or_unindexed(selected.as_deref()) {
             if !offer(session)? {
                 return Ok(());
@@ -93,9 +101,12 @@ impl HistoryDatabase {
         if selected.is_some() {
             return Ok(());
         }
+        // The latest losses come first, because a cursor needs only the latest.
         for select in [
-            select_sessions!("removed_arrival > 0 AND removed_arrival > ?1 AND +first_arrival > ?2"),
             select_sessions!("first_arrival <= ?2 AND +last_arrival > ?1"),
+            select_sessions!(
+                "removed_arrival > ?1 AND removed_arrival > 0 AND +first_arrival > ?2 ORDER BY removed_arrival DESC"
+            ),
         ] {
             let mut statement = self.connection.prepare_cached(select)?;
             for session in statement.query_map([after, removed].map(clamped), StoredSession::of_row)? {

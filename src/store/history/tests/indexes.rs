@@ -98,3 +98,23 @@ fn a_waiting_event_whose_label_is_missing_does_not_get_another() {
     while database.tidy().unwrap() {}
     assert_eq!(scanned(&database, 0, &TestQuery { label: "lost", ..ANY }), [Some(1)]);
 }
+
+/// Reading one of the other sessions would fail, because their names are not UTF-8.
+#[test]
+fn a_search_for_losses_skips_the_tombstones_that_it_does_not_need() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    for seq in 1..=40 {
+        append(&mut database, &format!("{}{seq}", if seq % 5 == 0 { "own" } else { "x" }), seq, "{}", 0).unwrap();
+    }
+    database.enforce_limits(10_000).unwrap();
+    database.connection.execute("UPDATE name SET name = CAST(X'ff' AS TEXT) WHERE id % 5 > 0", []).unwrap();
+    let count = |prefix, wants_all| {
+        let mut count = 0;
+        let result = database.losses(0, &TestQuery { prefix, ..ANY }, &mut |session| {
+            count += 1;
+            Ok(wants_all || session.removed_arrival < 40)
+        });
+        result.ok().map(|()| count)
+    };
+    assert_eq!([count("own", true), count("", false), count("", true)], [Some(8), Some(1), None]);
+}
