@@ -97,10 +97,13 @@ impl HistoryDatabase {
 
     /// Returns entries for the damaged rows in `(after, until]`, so that reads continue to report them.
     fn missing_events(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, EventPlace, String)>> {
-        let columns = EventPlace::COLUMNS;
-        let select =
-            format!("SELECT {columns}, session FROM place WHERE arrival > ?1 AND arrival <= ?2 ORDER BY arrival");
-        let mut statement = self.connection.prepare_cached(&select)?;
+        // Only a damaged file needs this index.
+        self.run("CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
+        let mut statement = self.connection.prepare_cached(&format!(
+            "SELECT {}, session FROM place INDEXED BY place_by_arrival \
+             WHERE arrival > ?1 AND arrival <= ?2 ORDER BY arrival",
+            EventPlace::COLUMNS
+        ))?;
         let listed = statement.query_map([after, until].map(u64::cast_signed), |row| {
             Ok((unsigned(row, 6)?, EventPlace::of_row(row)?, String::new()))
         })?;

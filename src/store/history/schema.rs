@@ -164,6 +164,11 @@ pub(super) fn open_error(path: &Path, error: rusqlite::Error) -> StoreError {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
             StoreError::Damaged(path.to_owned(), error.to_string())
         }
+        // SQLite reports an I/O error if a full disk has no room for the index of the log.
+        Some(ErrorCode::DiskFull | ErrorCode::SystemIoFailure) => {
+            let reason = format!("{error}; check the free space, and try again");
+            StoreError::Directory(path.to_owned(), std::io::Error::other(reason))
+        }
         _ => StoreError::File(path.to_owned(), error),
     }
 }

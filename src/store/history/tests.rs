@@ -224,7 +224,8 @@ fn lists_of_long_names_end_early_and_can_be_continued() {
 /// `TMPDIR` must be on a file system of about 40 MB, which CI mounts.
 #[test]
 #[ignore = "needs a small file system"]
-fn a_history_that_has_filled_its_disk_still_erases_expires_and_recovers() {
+fn a_history_that_has_filled_its_disk_still_migrates_erases_expires_and_recovers() {
+    migration::check_migration_on_a_full_disk();
     let directory = TemporaryDirectory::new();
     let mut database = open(&directory, LIMITS).unwrap();
     let (text, mut seq) = ("x".repeat(50_000), 0);

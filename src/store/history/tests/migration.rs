@@ -1,5 +1,7 @@
 //! Migrates the files that `tests/relay/stored/upgrade.rs` describes.
 
+use std::io::Read;
+
 use flate2::read::GzDecoder;
 
 use super::*;
@@ -49,9 +51,28 @@ fn schema_1_is_migrated_with_its_events() {
 fn an_event_that_was_damaged_before_the_migration_is_still_reported() {
     let intact = open(&released(""), LIMITS).unwrap();
     let first = *intact.segments.keys().next().unwrap();
-    let directory = released(&format!("UPDATE event_{first} SET seq = 999 WHERE arrival = {first} + 1"));
+    let directory = released(&format!("UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3)"));
     let database = open(&directory, LIMITS).unwrap();
-    let expected = [Some(first), None, Some(first + 2)];
-    assert_eq!(scanned(&database, 0, &EveryEvent)[..3], expected);
-    assert_eq!(positioned(&database, "long", PlaceOrder::After, &EveryEvent)[..3], expected);
+    let expected = [Some(first), None, Some(first + 2), None, Some(first + 4)];
+    assert_eq!(scanned(&database, 0, &EveryEvent)[..5], expected);
+    assert_eq!(positioned(&database, "long", PlaceOrder::After, &EveryEvent)[..5], expected);
+}
+
+/// Fills the small file system of `TMPDIR`, and frees a page after each start that fails.
+pub(super) fn check_migration_on_a_full_disk() {
+    let expected = contents(&open(&released(""), LIMITS).unwrap());
+    let (directory, mut errors) = (released(""), Vec::new());
+    let mut filler = fs::File::create(directory.0.join("filler")).unwrap();
+    std::io::copy(&mut std::io::repeat(1).take(64 << 20), &mut filler).expect_err("the file system is too large");
+    let database = loop {
+        match open(&directory, LIMITS) {
+            Ok(database) => break database,
+            Err(error) => errors.push(error.to_string()),
+        }
+        filler.set_len(filler.metadata().unwrap().len() - schema::PAGE_BYTES).unwrap();
+    };
+    errors.dedup();
+    assert!(errors.iter().all(|error| error.contains("check the free space")), "{errors:?}");
+    assert!(errors.iter().any(|error| error.contains("start again to continue")), "{errors:?}");
+    assert_eq!(contents(&database), expected);
 }
