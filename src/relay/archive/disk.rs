@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::convert::{item_of, key_of, marks_of, place_key, position_of};
+use super::label::SelectionQuery;
 use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
 use crate::relay::replay::store::{
     ArrivalVisitor, EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, MatchSummary, SessionBatch,
@@ -65,7 +66,7 @@ impl<'a> DiskStore<'a> {
         selection: &EventSelection<'_>,
     ) -> StoreResult<Option<Vec<u8>>> {
         let mut first = None;
-        self.checked(self.database.events(session, order, selection, &mut |found, text| {
+        self.checked(self.database.events(session, order, &SelectionQuery(selection), &mut |found, text| {
             if let StoredText::Intact(raw, _) = text {
                 first = Some(raw.to_vec());
             }
@@ -92,7 +93,9 @@ impl EventStore for DiskStore<'_> {
         visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
     ) -> StoreResult<()> {
         self.checked(
-            self.database.losses(after, selection, &mut |session| Ok(visit(&session.name, &self.facts(session)?))),
+            self.database.losses(after, &SelectionQuery(selection), &mut |session| {
+                Ok(visit(&session.name, &self.facts(session)?))
+            }),
         )
     }
 
@@ -108,10 +111,15 @@ impl EventStore for DiskStore<'_> {
             KeyRange::After(key) => PlaceOrder::After(key.map(place_key)),
             KeyRange::Before(key) => PlaceOrder::Before(key.map(place_key)),
         };
-        self.checked(self.database.events(&session, order, selection, &mut |found, text| match found {
-            ScannedPlace::Wanted(place) => visit(item_of(place, text)),
-            ScannedPlace::Skipped(key, cost) => visit(KeyedItem::Skipped(key_of(key), cost)),
-        }))
+        self.checked(self.database.events(
+            &session,
+            order,
+            &SelectionQuery(selection),
+            &mut |found, text| match found {
+                ScannedPlace::Wanted(place) => visit(item_of(place, text)),
+                ScannedPlace::Skipped(key, cost) => visit(KeyedItem::Skipped(key_of(key), cost)),
+            },
+        ))
     }
 
     fn by_arrival(
@@ -121,7 +129,7 @@ impl EventStore for DiskStore<'_> {
         _merge: &mut ArrivalMerge,
         visitor: &mut dyn ArrivalVisitor,
     ) -> StoreResult<()> {
-        let is_finished = self.database.scan(after, selection, &mut |event| match event {
+        let is_finished = self.database.scan(after, &SelectionQuery(selection), &mut |event| match event {
             ScannedEvent::Wanted(name, place, text) => {
                 visitor.item(name, item_of(place, text));
                 visitor.advance(place.arrival, 0)
@@ -139,13 +147,17 @@ impl EventStore for DiskStore<'_> {
     }
 
     fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
-        self.checked(self.database.is_in_order(selection))
+        self.checked(self.database.is_in_order(&SelectionQuery(selection)))
     }
 
     fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
         if walk.queue.is_empty() || walk.search.is_some() {
-            walk.search =
-                self.checked(self.database.oldest_sessions(walk.rank, walk.search, &mut walk.queue, selection))?;
+            walk.search = self.checked(self.database.oldest_sessions(
+                walk.rank,
+                walk.search,
+                &mut walk.queue,
+                &SelectionQuery(selection),
+            ))?;
         }
         if walk.search.is_some() {
             return Ok(WalkStep::Paused);
@@ -156,13 +168,16 @@ impl EventStore for DiskStore<'_> {
     }
 
     fn newest(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
-        let (sessions, next) = self.checked(self.database.latest_sessions(before, count, selection))?;
+        let (sessions, next) =
+            self.checked(self.database.latest_sessions(before, count, &SelectionQuery(selection)))?;
         Ok(SessionBatch { sessions, next })
     }
 
     fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
         let Some(session) = self.find(name)? else { return Ok(Some(MatchSummary::default())) };
-        let Some(count) = self.checked(self.database.count(&session, selection))? else { return Ok(None) };
+        let Some(count) = self.checked(self.database.count(&session, &SelectionQuery(selection)))? else {
+            return Ok(None);
+        };
         if count == 0 {
             return Ok(Some(MatchSummary::default()));
         }

@@ -37,26 +37,29 @@ fn attributes_of(label: &str) -> Option<KnownAttributes<'_>> {
     Some(KnownAttributes { session: None, kind: line.get(2..), agent, levels: Some((severity - b'0', capture - b'0')) })
 }
 
-impl IndexQuery for EventSelection<'_> {
+/// A read's selection as a query of the indexes.
+pub(super) struct SelectionQuery<'a>(pub(super) &'a EventSelection<'a>);
+
+impl IndexQuery for SelectionQuery<'_> {
     fn until_of(&self, session: &str) -> Option<u64> {
-        EventSelection::until_of(self, session)
+        self.0.until_of(session)
     }
 
     fn untils(&self) -> RangeInclusive<u64> {
-        let lowest = match self.scope {
+        let lowest = match self.0.scope {
             ReadScope::Owner(_, until) => until,
             ReadScope::Joint(untils) => untils.cores().iter().filter_map(|core| untils.get(core)).min().unwrap_or(0),
         };
-        lowest..=self.until()
+        lowest..=self.0.until()
     }
 
     fn times(&self) -> RangeInclusive<i64> {
-        self.times.clone()
+        self.0.times.clone()
     }
 
     fn wants(&self, session: Option<&str>, label: Option<&str>) -> Option<bool> {
         let known = KnownAttributes { session, ..label.and_then(attributes_of).unwrap_or_default() };
-        match self.filter.matches_group(known) {
+        match self.0.filter.matches_group(known) {
             GroupMatch::None => Some(false),
             GroupMatch::Unknown => None,
             GroupMatch::All => Some(true),
@@ -64,7 +67,7 @@ impl IndexQuery for EventSelection<'_> {
     }
 
     fn patterns(&self, count_max: usize) -> Option<Vec<NamePattern<'_>>> {
-        let rules = self.filter.session_rules()?;
+        let rules = self.0.filter.session_rules()?;
         let names = rules.iter().flat_map(|[names, _]| *names).map(|name| NamePattern::Exact(name));
         let prefixes = rules.iter().flat_map(|[_, prefixes]| *prefixes).map(|prefix| NamePattern::Prefix(prefix));
         let patterns: Vec<_> = names.chain(prefixes).take(count_max + 1).collect();

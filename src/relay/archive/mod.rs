@@ -1,8 +1,8 @@
 //! The history thread, which keeps the activity relay's events in `history.db` (`docs/history.md`).
 //!
-//! The owners send it batches to store and pages to read (`owner/archiving.rs`). It commits all waiting batches together
-//! and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies the
-//! thread and the time, so that the simulation can run the same code step by step.
+//! The owners send it batches to store and pages to read (`owner/archiving.rs`). It commits all waiting batches
+//! together and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies
+//! the thread and the time, so that the simulation can run the same code step by step.
 
 mod convert;
 mod disk;

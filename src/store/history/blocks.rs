@@ -1,7 +1,7 @@
 //! The index by session and position: each session's [`EventPlace`]s in *blocks* of consecutive keys.
 //!
-//! The table `block` has each block's highest key and its digest. The entries are in `block_content`, so that skipping a
-//! block does not read them.
+//! The table `block` has each block's highest key and its digest. The entries are in `block_content`, so that skipping
+//! a block does not read them.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 

@@ -72,8 +72,8 @@ impl HistoryDatabase {
         Ok(())
     }
 
-    /// Lists up to `count` sessions whose last arrival number is below `before`. Also returns the number below which the
-    /// list continues, unless it is complete.
+    /// Lists up to `count` sessions whose last arrival number is below `before`. Also returns the number below which
+    /// the list continues, unless it is complete.
     pub(crate) fn latest_sessions(
         &self,
         before: u64,
@@ -161,8 +161,8 @@ impl HistoryDatabase {
         self.matcher(query, Some(&session.name)).admits_any(&session.digest)
     }
 
-    /// Visits the matching rows whose last arrival number is in `[low, high]`. If `visit` or the budget ends the search,
-    /// returns the number that it has reached.
+    /// Visits the matching rows whose last arrival number is in `[low, high]`. If `visit` or the budget ends the
+    /// search, returns the number that it has reached.
     fn search_rows(
         &self,
         (low, high): (u64, u64),

@@ -1,7 +1,7 @@
 //! The index by arrival: the session and label of every event, in *chunks* of consecutive events.
 //!
-//! A chunk's key is the last arrival number of the chunk before it, which shows a scan that one is missing. The scan then
-//! reads the segments instead. The newest chunk is in memory, and is saved whenever a session's entries are.
+//! A chunk's key is the last arrival number of the chunk before it, which shows a scan that one is missing. The scan
+//! then reads the segments instead. The newest chunk is in memory, and is saved whenever a session's entries are.
 
 use rusqlite::{OptionalExtension, params};
 

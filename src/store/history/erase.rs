@@ -1,10 +1,12 @@
 //! Erases a session, so that neither its events nor its name remain in the database or its write-ahead log.
 //!
 //! One commit deletes the session's row, which hides it from every query, and records the rest of the work in the table
-//! `erasure`. Later events of the same name begin a session with another id. The old events are then overwritten in steps.
+//! `erasure`. Later events of the same name begin a session with another id. The old events are then overwritten in
+//! steps.
 //!
-//! `secure_delete` alone is not enough: when SQLite moves rows between pages, it leaves copies in their unused space. Rows
-//! of a retained segment never move, because they are only appended, and overwritten with zeros of the same length.
+//! `secure_delete` alone is not enough: when SQLite moves rows between pages, it leaves copies in their unused space.
+//! Rows of a retained segment never move, because they are only appended, and overwritten with zeros of the same
+//! length.
 
 use rusqlite::{OptionalExtension, params};
 

@@ -1,7 +1,7 @@
 //! Numbers the *labels* of events: short texts with the attributes by which the indexes can filter.
 //!
-//! Publishers choose those attributes, so the table is bounded. An event whose label does not fit gets the label's first
-//! line, or else no label. A query must then read the event. A label is deleted with its last event.
+//! Publishers choose those attributes, so the table is bounded. An event whose label does not fit gets the label's
+//! first line, or else no label. A query must then read the event. A label is deleted with its last event.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

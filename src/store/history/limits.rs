@@ -28,7 +28,7 @@ impl RetentionLimits {
         (self.bytes / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)
     }
 
-    /// Returns the bytes that the database file may have. A dropped segment passes through the write-ahead log.
+    /// Returns the bytes that the database file may have. The rest is for the log, which a commit can overfill.
     pub(super) fn file_bytes(self) -> u64 {
         self.bytes.saturating_sub(2 * self.log_bytes() + self.segment_bytes() + SMALL_FILES_BYTES)
     }

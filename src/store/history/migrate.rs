@@ -1,7 +1,8 @@
 //! Builds the indexes of schema 3 from the events of schema 2, which stay where they are.
 //!
-//! The migration commits in steps, so it needs little memory and log space, and continues after a crash. It is unfinished
-//! while the table `place` exists. Schema 2 did not record whose events it removed, so those losses are unattributed.
+//! The migration commits in steps, so it needs little memory and log space, and continues after a crash. It is
+//! unfinished while the table `place` exists. Schema 2 did not record whose events it removed, so those losses are
+//! unattributed.
 
 use rusqlite::{OptionalExtension, Row};
 

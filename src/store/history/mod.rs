@@ -1,11 +1,12 @@
 //! `history.db`: the activity relay's stored events (`docs/history.md`).
 //!
-//! Events are appended in order of arrival to *segments*, which are tables that expire whole. Three indexes lead to them:
-//! by session and position (`blocks.rs`), by arrival (`chunks.rs`) and by a session's last event (`by_recency.rs`). Each
-//! groups its entries under digests, by which a query skips what it does not want.
+//! Events are appended in order of arrival to *segments*, which are tables that expire whole. Three indexes lead to
+//! them: by session and position (`blocks.rs`), by arrival (`chunks.rs`) and by a session's last event
+//! (`by_recency.rs`). Each groups its entries under digests, by which a query skips what it does not want.
 //!
 //! Updating the indexes with every commit would rewrite one page per session, so the newest entries wait in memory and
-//! are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds the part in memory from the newest events.
+//! are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds the part in memory from the newest
+//! events.
 //!
 //! Invariant: outside a transaction, the fields of [`HistoryDatabase`] agree with the file, unless `is_stale` is set.
 

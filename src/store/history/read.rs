@@ -51,7 +51,8 @@ impl HistoryDatabase {
         })
     }
 
-    /// Passes a session's row to `visit`, or `None` if it is missing or its head is damaged. `visit` must read no event.
+    /// Passes a session's row to `visit`, or `None` if it is missing or its head is damaged. `visit` must read no
+    /// event.
     pub(super) fn row<T>(
         &self,
         session: u64,

@@ -1,7 +1,7 @@
 //! Keeps `history.db` within its size and age limits.
 //!
-//! One small commit marks the oldest segments as expired, which hides their events from every query. Their rows are then
-//! deleted in steps.
+//! One small commit marks the oldest segments as expired, which hides their events from every query. Their rows are
+//! then deleted in steps.
 
 use rusqlite::params;
 

@@ -151,7 +151,8 @@ impl HistoryDatabase {
         })
     }
 
-    /// Returns one step's worth of a segment's arrival numbers from `start` on, each with what removing its row removes.
+    /// Returns one step's worth of a segment's arrival numbers from `start` on, each with what removing its row
+    /// removes.
     pub(super) fn step_of_rows(&self, first: u64, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
         let select = format!(
             "SELECT arrival, length(json), text_sum IS ?2 FROM event_{first} WHERE arrival >= ?1 ORDER BY arrival"

@@ -16,8 +16,8 @@ impl HistoryDatabase {
         Ok((all * PAGE_BYTES, all.saturating_sub(free) * PAGE_BYTES))
     }
 
-    /// Does the work that must keep pace with new events, in proportion to them: updates the index, and keeps a database
-    /// that has reached its size limit from growing.
+    /// Does the work that must keep pace with new events, in proportion to them: updates the index, and keeps a
+    /// database that has reached its size limit from growing.
     pub(crate) fn keep_up(&mut self) -> HistoryResult<()> {
         self.refresh()?;
         while self.must_index(INDEX_LAG) {

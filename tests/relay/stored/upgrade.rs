@@ -1,8 +1,9 @@
 //! A `history.db` of schema 2, as release 5752bb7 left it when it was killed.
 //!
 //! It had a limit of 1 MiB, which removed the session `expired` and the events 0 to 20 of `long`. Then `erased` was
-//! published and erased, and `unordered` was published. The last events of `long`, and those of `newest`, are not in the
-//! index, and most are only in the write-ahead log. Every fifth event is a `run.failed`, and each session has its own agent.
+//! published and erased, and `unordered` was published. The last events of `long`, and those of `newest`, are not in
+//! the index, and most are only in the write-ahead log. Every fifth event is a `run.failed`, and each session has its
+//! own agent.
 
 use flate2::read::GzDecoder;
 
