@@ -101,12 +101,9 @@ impl HistoryDatabase {
         if selected.is_some() {
             return Ok(());
         }
-        // The latest losses come first, because a cursor needs only the latest.
         for select in [
+            select_sessions!("removed_arrival > ?1 AND removed_arrival > 0 AND +first_arrival > ?2"),
             select_sessions!("first_arrival <= ?2 AND +last_arrival > ?1"),
-            select_sessions!(
-                "removed_arrival > ?1 AND removed_arrival > 0 AND +first_arrival > ?2 ORDER BY removed_arrival DESC"
-            ),
         ] {
             let mut statement = self.connection.prepare_cached(select)?;
             for session in statement.query_map([after, removed].map(clamped), StoredSession::of_row)? {

@@ -44,7 +44,7 @@ fn every_kind_of_read_reports_a_damaged_event_and_continues_after_it() {
         assert_eq!(relay.get(&query("/history", &[("filter", r#"{"epoch":0}"#)])).json()["damaged"], true);
         // A list that the indexes can answer reads only the first and the latest event of each session.
         let list = relay.get("/history?until=2100-01-01T00:00:00Z").json();
-        assert_eq!((&list["sessions"][0]["count"], list.get("damaged")), (&json!(5), None), "{list}");
+        assert_eq!((&list["sessions"][0]["events"], list.get("damaged")), (&json!(5), None), "{list}");
         // The page of two events counts too, because it reads one more to learn whether it is the last page.
         assert_eq!(relay.metric("history_read_errors", ""), 9);
         wait_until("the damage is logged", || relay.stderr().contains("history.db has damaged events"));

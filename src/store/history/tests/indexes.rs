@@ -108,13 +108,13 @@ fn a_search_for_losses_skips_the_tombstones_that_it_does_not_need() {
     }
     database.enforce_limits(10_000).unwrap();
     database.connection.execute("UPDATE name SET name = CAST(X'ff' AS TEXT) WHERE id % 5 > 0", []).unwrap();
-    let count = |prefix, wants_all| {
+    let count = |prefix| {
         let mut count = 0;
-        let result = database.losses(0, &TestQuery { prefix, ..ANY }, &mut |session| {
+        let result = database.losses(0, &TestQuery { prefix, ..ANY }, &mut |_| {
             count += 1;
-            Ok(wants_all || session.removed_arrival < 40)
+            Ok(true)
         });
         result.ok().map(|()| count)
     };
-    assert_eq!([count("own", true), count("", false), count("", true)], [Some(8), Some(1), None]);
+    assert_eq!(["own", ""].map(count), [Some(8), None]);
 }
