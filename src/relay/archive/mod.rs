@@ -1,8 +1,8 @@
 //! The history thread, which keeps the activity relay's events in `history.db` (`docs/history.md`).
 //!
-//! The owners send it batches to store and pages to read (`owner/archiving.rs`). It commits all waiting batches together
-//! and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies the
-//! thread and the time, so that the simulation can run the same code step by step.
+//! The owners send it batches to store and pages to read (`owner/archiving.rs`). It commits all waiting batches
+//! together and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies
+//! the thread and the time, so that the simulation can run the same code step by step.
 
 mod convert;
 mod disk;
@@ -64,8 +64,8 @@ pub(crate) struct ArchiveWorker {
     expired: u64,
     removal: RemovalStep,
     unlogged: [UnloggedRemoval; 3],
-    /// The erasures whose clients wait for the end of the removal, each with its client's core.
-    erasures: Vec<(CoreId, Box<Erasure>)>,
+    /// The erasures whose clients wait, each with the round of scrubbing that covers it and its client's core.
+    erasures: Vec<(u64, CoreId, Box<Erasure>)>,
     /// The bytes of new events, halved at every tick.
     recent_bytes: u64,
     ticked_ms: u64,
@@ -162,7 +162,7 @@ impl ArchiveWorker {
                     self.begin_erasure(owner, erasure, post);
                 }
                 ArchiveRequest::ConfirmErasure(client, erasure) => {
-                    self.erasures.push((client, erasure));
+                    self.erasures.push((self.database.covering_scrub(), client, erasure));
                     self.resume_removal();
                 }
             }
@@ -196,8 +196,7 @@ impl ArchiveWorker {
         if let Ok((bytes, _)) = self.database.size() {
             self.metrics.history_bytes.set(bytes);
         }
-        let oldest_ms = self.database.oldest_ms().unwrap_or(now_ms);
-        self.metrics.history_span_seconds.set(now_ms.saturating_sub(oldest_ms) / 1000);
+        self.metrics.history_span_seconds.set(self.database.span_ms(now_ms) / 1000);
     }
 
     fn write(&mut self, mut batches: Vec<(CoreId, Box<OwnedBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {

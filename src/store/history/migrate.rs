@@ -1,7 +1,8 @@
 //! Builds the indexes of schema 3 from the events of schema 2, which stay where they are.
 //!
-//! The migration commits in steps, so it needs little memory and log space, and continues after a crash. It is unfinished
-//! while the table `place` exists. Schema 2 did not record whose events it removed, so those losses are unattributed.
+//! The migration commits in steps, so it needs little memory and log space, and continues after a crash. It is
+//! unfinished while the table `place` exists. Schema 2 did not record whose events it removed, so those losses are
+//! unattributed.
 
 use rusqlite::{OptionalExtension, Row};
 
@@ -97,10 +98,13 @@ impl HistoryDatabase {
 
     /// Returns entries for the damaged rows in `(after, until]`, so that reads continue to report them.
     fn missing_events(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, EventPlace, String)>> {
-        let columns = EventPlace::COLUMNS;
-        let select =
-            format!("SELECT {columns}, session FROM place WHERE arrival > ?1 AND arrival <= ?2 ORDER BY arrival");
-        let mut statement = self.connection.prepare_cached(&select)?;
+        // Only a damaged file needs this index.
+        self.run("CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
+        let mut statement = self.connection.prepare_cached(&format!(
+            "SELECT {}, session FROM place INDEXED BY place_by_arrival \
+             WHERE arrival > ?1 AND arrival <= ?2 ORDER BY arrival",
+            EventPlace::COLUMNS
+        ))?;
         let listed = statement.query_map([after, until].map(u64::cast_signed), |row| {
             Ok((unsigned(row, 6)?, EventPlace::of_row(row)?, String::new()))
         })?;

@@ -1,11 +1,12 @@
 //! `history.db`: the activity relay's stored events (`docs/history.md`).
 //!
-//! Events are appended in order of arrival to *segments*, which are tables that expire whole. Three indexes lead to them:
-//! by session and position (`blocks.rs`), by arrival (`chunks.rs`) and by a session's last event (`by_recency.rs`). Each
-//! groups its entries under digests, by which a query skips what it does not want.
+//! Events are appended in order of arrival to *segments*, which are tables that expire whole. Three indexes lead to
+//! them: by session and position (`blocks.rs`), by arrival (`chunks.rs`) and by a session's last event
+//! (`by_recency.rs`). Each groups its entries under digests, by which a query skips what it does not want.
 //!
 //! Updating the indexes with every commit would rewrite one page per session, so the newest entries wait in memory and
-//! are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds the part in memory from the newest events.
+//! are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds the part in memory from the newest
+//! events.
 //!
 //! Invariant: outside a transaction, the fields of [`HistoryDatabase`] agree with the file, unless `is_stale` is set.
 
@@ -99,6 +100,8 @@ pub(crate) struct HistoryDatabase {
     new_processes: Vec<ProcessRow>,
     /// The segments by their lowest possible arrival number.
     segments: BTreeMap<u64, SegmentTable>,
+    /// The time of day at which this process last checked the age limit.
+    clock_ms: Option<u64>,
     /// The bytes in the newest segment.
     segment_bytes: u64,
     /// The bytes appended since the file's size was last checked.
@@ -129,6 +132,8 @@ pub(crate) struct HistoryDatabase {
     /// Whether a session has been erased since the last scrub began.
     needs_scrub: bool,
     scrub: Option<ScrubStage>,
+    /// The rounds of scrubbing that this process has committed.
+    finished_scrubs: u64,
     /// The sessions that have begun since the last step of a scrub.
     new_sessions: i64,
     /// The latest sessions whose erasure has failed, so that a repeated request reports them as erased.
@@ -193,6 +198,7 @@ impl HistoryDatabase {
             has_unsaved_bounds: false,
             new_processes: Vec::new(),
             segments: BTreeMap::new(),
+            clock_ms: None,
             segment_bytes: 0,
             unchecked_bytes: 0,
             unindexed: HashMap::new(),
@@ -209,6 +215,7 @@ impl HistoryDatabase {
             has_remains_in_log: true,
             needs_scrub: false,
             scrub: None,
+            finished_scrubs: 0,
             new_sessions: 0,
             names: RefCell::default(),
             has_remains: true,
@@ -429,6 +436,7 @@ impl HistoryDatabase {
     pub(crate) fn forget_memory(&mut self) {
         self.new_processes.clear();
         self.fails_commits = false;
+        self.clock_ms = None;
         self.load().unwrap();
     }
 

@@ -72,12 +72,13 @@ const INDEXES: &str = "
     ALTER TABLE state ADD COLUMN tombstone_bytes INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE state ADD COLUMN needs_scrub INTEGER NOT NULL DEFAULT 0;
     UPDATE state SET erased_until = max(erased_until, removed_until), indexed_until = removed_until;
-    ALTER TABLE segment ADD COLUMN doubted_ms INTEGER;
+    ALTER TABLE segment ADD COLUMN doubted_ms INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE segment ADD COLUMN removal_cause INTEGER;
     DROP INDEX session_by_first_arrival;
     DROP INDEX session_by_last_arrival;
     ALTER TABLE session RENAME TO old_session;
-    CREATE TABLE name (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE) STRICT;
+    CREATE TABLE name (id INTEGER PRIMARY KEY, name TEXT NOT NULL) STRICT;
+    CREATE TABLE name_order (id INTEGER NOT NULL, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;
     CREATE TABLE session (
         id INTEGER PRIMARY KEY,
         agent INTEGER NOT NULL,
@@ -162,6 +163,11 @@ pub(super) fn open_error(path: &Path, error: rusqlite::Error) -> StoreError {
     match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
             StoreError::Damaged(path.to_owned(), error.to_string())
+        }
+        // SQLite reports an I/O error if a full disk has no room for the index of the log.
+        Some(ErrorCode::DiskFull | ErrorCode::SystemIoFailure) => {
+            let reason = format!("{error}; check the free space, and try again");
+            StoreError::Directory(path.to_owned(), std::io::Error::other(reason))
         }
         _ => StoreError::File(path.to_owned(), error),
     }

@@ -16,8 +16,8 @@ impl HistoryDatabase {
         Ok((all * PAGE_BYTES, all.saturating_sub(free) * PAGE_BYTES))
     }
 
-    /// Does the work that must keep pace with new events, in proportion to them: updates the index, and keeps a database
-    /// that has reached its size limit from growing.
+    /// Does the work that must keep pace with new events, in proportion to them: updates the index, and keeps a
+    /// database that has reached its size limit from growing.
     pub(crate) fn keep_up(&mut self) -> HistoryResult<()> {
         self.refresh()?;
         while self.must_index(INDEX_LAG) {
@@ -36,9 +36,12 @@ impl HistoryDatabase {
     pub(crate) fn remove_some(&mut self) -> HistoryResult<bool> {
         self.refresh()?;
         if self.is_erasing() {
-            // An expired segment may hold events of an erased session, and the labels must be released before the scrub.
-            let is_busy = self.needs_scrub && (self.delete_expired()? || self.overwrite_some()?);
-            return if is_busy { Ok(true) } else { self.remove(Self::scrub_some).map(|()| true) };
+            // An expired segment may hold events of an erased session, and the labels must be released before a scrub.
+            if self.scrub.is_some() || !(self.delete_expired()? || self.overwrite_some()?) {
+                self.remove(Self::scrub_some)?;
+                self.finished_scrubs += u64::from(self.scrub.is_none());
+            }
+            return Ok(true);
         }
         Ok(self.free_some()? || (self.size()?.0 > self.limits.file_bytes() && self.vacuum(0)?))
     }

@@ -1,5 +1,7 @@
 //! Erasure and expiry in steps, tombstones, and clocks that are wrong.
 
+use proptest::prelude::*;
+
 use super::*;
 
 fn contains(directory: &TemporaryDirectory, text: &str) -> bool {
@@ -28,6 +30,7 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
     database.finish_erasures().unwrap();
     assert!(kept.len() > 55 && !contains(&directory, "secret"));
     assert_eq!(listed(&database, &EveryEvent).len(), kept.len());
+    assert!(listed(&database, &EveryEvent).iter().all(|(_, name)| database.session_row(name).unwrap().is_some()));
 }
 
 #[test]
@@ -95,9 +98,9 @@ fn one_start_with_a_wrong_clock_neither_stops_nor_hastens_later_expiry() {
             database.enforce_limits(now_ms).unwrap();
             append(&mut database, "s", seq, "abc", now_ms).unwrap();
         }
-        let removed = [6000, 7400, 7500].map(|later_ms| {
+        let removed = [1000..=6000, 6000..=7400, 7400..=7500].map(|run| {
             database.forget_memory();
-            database.enforce_limits(NOW_MS + later_ms).unwrap();
+            run.step_by(100).for_each(|later_ms| database.enforce_limits(NOW_MS + later_ms).unwrap());
             database.bounds().removed
         });
         assert_eq!(removed, [u64::from(wrong_ms > 0), 2, 3]);
@@ -113,5 +116,81 @@ fn an_expired_event_is_stored_again_whether_or_not_it_was_indexed() {
         append(&mut database, "s", 2, "abc", 5000).unwrap();
         database.expire_by_age(7000).unwrap();
         assert_eq!([1, 2].map(|seq| append(&mut database, "s", seq, "abc", 7000)), [Ok(true), Ok(false)]);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// Each run has a clock that is right or some days behind, and begins with a restart or a jump.
+    #[test]
+    fn clocks_that_are_behind_expire_an_event_neither_early_nor_never(
+        runs in prop::collection::vec((0..5_u64, any::<bool>(), 0..25_u64), 1..12),
+    ) {
+        const STORED_MS: u64 = 1 << 40;
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        append(&mut database, "s", 0, "abc", STORED_MS).unwrap();
+        let (mut age_ms, mut behind_for_ms) = (0, 0);
+        for (seq, (days, restarts, ticks)) in (1..).zip(runs) {
+            if restarts {
+                database.forget_memory();
+            }
+            let origin_ms = STORED_MS - days * 86_400_000;
+            for tick in 0..=ticks {
+                database.enforce_limits(origin_ms + age_ms + 100 * tick).unwrap();
+            }
+            age_ms += 100 * ticks;
+            behind_for_ms += if days > 0 { 100 * ticks } else { 0 };
+            if database.bounds().removed > 0 {
+                prop_assert!(age_ms >= 6400, "expired after {} ms", age_ms);
+            } else {
+                prop_assert!(behind_for_ms < 6400 && (days > 0 || age_ms < 6500), "kept for {} ms", age_ms);
+            }
+            append(&mut database, "s", seq, "abc", origin_ms + age_ms).unwrap();
+        }
+    }
+}
+
+#[test]
+fn an_erasure_among_unordered_names_does_not_write_a_page_for_each() {
+    const SESSIONS: u64 = 3000;
+    let directory = TemporaryDirectory::new();
+    let mut database = open(&directory, LIMITS).unwrap();
+    let name = |number: u64| format!("{:0100}", number.reverse_bits());
+    let fill = |database: &mut HistoryDatabase| {
+        (0..SESSIONS).try_for_each(|number| database.append(&incoming(&name(number), 0, "{}"), 0).map(drop))
+    };
+    database.write(fill).unwrap();
+    database.empty_log().unwrap();
+    database.connection.execute_batch("PRAGMA wal_autocheckpoint = 0").unwrap();
+    assert_eq!(database.begin_erasure(&name(7)), Ok(true));
+    while database.remove_some().unwrap() {}
+    // Copying and deleting in random order would each write about one page per name.
+    let pages = database.directory.file_bytes(LOG_FILE) / schema::PAGE_BYTES;
+    assert!(pages < SESSIONS, "{pages} pages");
+    assert!((0..SESSIONS).all(|number| database.session_row(&name(number)).unwrap().is_some() == (number != 7)));
+}
+
+#[test]
+fn an_erasure_finishes_while_later_ones_keep_beginning() {
+    let directory = TemporaryDirectory::new();
+    let mut database = open(&directory, LIMITS).unwrap();
+    let name = |number: usize| format!("secret-{number:02}");
+    (0..60).for_each(|number| _ = append(&mut database, &name(number), 0, &name(number), 0).unwrap());
+    let (mut rounds, mut finished) = (Vec::new(), 0);
+    while finished < 12 {
+        if rounds.is_empty() || database.scrub.is_some() {
+            assert_eq!(database.begin_erasure(&name(rounds.len())), Ok(true));
+            rounds.push(database.covering_scrub());
+        }
+        database.fail_commits(true);
+        assert!(database.remove_some().is_err() && !database.has_scrubbed(rounds[finished]));
+        database.fail_commits(false);
+        assert!(database.remove_some().unwrap() && database.is_erasing());
+        while database.has_scrubbed(rounds[finished]) {
+            database.finish_erasures().unwrap();
+            assert!(!contains(&directory, &name(finished)), "{finished}");
+            finished += 1;
+        }
     }
 }
