@@ -7,6 +7,11 @@ use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
 
+fn history_requests(page: &mut Page) -> u64 {
+    let count = "performance.getEntriesByType('resource').filter(({ name }) => name.includes('/history')).length";
+    page.evaluate(count).as_u64().unwrap()
+}
+
 #[test]
 fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time() {
     let Some(program) = Chromium::find() else { return };
@@ -93,13 +98,25 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     page.wait_for("#questions", "May unlisted?");
     wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
     wait_for_count(&mut page, "#questions .question", 3);
-    let requests = "performance.getEntriesByType('resource').filter(({ name }) => name.includes('/history')).length";
-    let requests = page.evaluate(requests).as_u64().unwrap();
+    let requests = history_requests(&mut page);
     assert!((1..60).contains(&requests), "{requests} requests");
     relay.publish(&[event("dormant", 4).kind("attention.requested").build()]);
     page.wait_for("#sessions .name", "dormant label");
     page.fill("#find", "ancient label");
     page.wait_for("#sessions .name", "ancient label");
+
+    // A proxy delays the discovery document, and then answers with its own page. The page is live meanwhile.
+    let proxy = "const direct = fetch;
+        const held = new Promise((resolve) => (window.release = resolve));
+        window.fetch = (url, options) => String(url).endsWith('/events') && options?.signal
+            ? held.then(() => new Response('<html>')) : direct(url, options);";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": proxy }));
+    page.visit(&format!("http://{}/?again", relay.address()));
+    page.wait_for("#link", "live");
+    page.wait_for("#questions", "May early?");
+    assert_eq!(page.evaluate("document.querySelector('#questions').textContent.includes('May unlisted?')"), false);
+    page.evaluate("release()");
+    page.wait_for("#questions", "May unlisted?");
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
 
@@ -141,11 +158,30 @@ fn the_page_lists_older_sessions_on_demand() {
         (0..1200).map(|number| event(&format!("s{number}"), 0).kind("tool.completed").build()),
     ));
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    page.wait_for("#total", "200+");
+    page.wait_for("#total", "500+");
     page.press("#more", "Show more");
     wait_for_count(&mut page, "#sessions li", 1000);
     page.press("#more", "Show more");
     wait_for_count(&mut page, "#sessions li", 1200);
     wait_for_count(&mut page, "#more[hidden]", 1);
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}
+
+#[test]
+fn the_page_does_not_read_unlisted_sessions_that_its_replay_has_covered() {
+    let Some(program) = Chromium::find() else { return };
+    let directory = scratch_directory("page-covered");
+    let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
+    // These sessions count from 1, so only the list shows which event is their first.
+    for (numbers, last) in [(0..100, "attention.requested"), (100..700, "session.ended")] {
+        relay.publish(&Vec::from_iter(numbers.flat_map(|number| {
+            [(1, "session.started"), (2, last)].map(|(seq, kind)| event(&format!("s{number}"), seq).kind(kind).build())
+        })));
+    }
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait("100 questions", "document.title.includes(100)");
+    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
+    let requests = history_requests(&mut page);
+    assert!((1..60).contains(&requests), "{requests} requests");
     assert_eq!(page.complaints(), Vec::<String>::new());
 }

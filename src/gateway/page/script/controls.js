@@ -31,7 +31,7 @@ function draw() {
   follower.listOlder();
   const listed = sessions.draw(!!follower.older);
   follower.loader?.wantVisible(listed, !!sessions.search.words.length);
-  $("sessions").ariaBusy = String(!follower.isCurrent || follower.isListing || !!follower.loader?.wanted.size);
+  $("sessions").ariaBusy = String(!follower.isCurrent || follower.isListing || follower.isSearching || !!follower.loader?.wanted.size);
   const session = view && sessions.byName.get(view.name);
   inbox.draw();
   if ((view && session?.activity !== "ended") || [...inbox.open.keys()].some(({ isInTerminal }) => !isInTerminal)) roster.poll();

@@ -6,8 +6,8 @@
 // events from the cursor of the list. If the relay keeps its history on disk or in a cluster, the replay covers only
 // recent events, and `SessionLoader` reads the same types for each older session that the page needs. The list then
 // begins with one page, and grows on demand.
-/* global $, CLOSED_BY, EventStore, Notifier, OlderQuestions, QUESTION_EVENTS, RESPOND, RelayError, SESSIONS,
-   SESSION_ROWS, SessionList, SessionLoader, count, enter, eventsOf, hasIndex, isNarrowed, messageOf, newClient,
+/* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SEARCHED_SESSIONS, SESSIONS,
+   SESSION_ROWS, SessionList, SessionLoader, count, enter, eventsOf, hasIndex, isNarrowed, mayWait, messageOf, newClient,
    parseEvent, redraw, relayNow, setText, signIn, span, state */
 /* exported Follower */
 
@@ -15,8 +15,6 @@ const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stop
 const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
 /** Milliseconds between two searches for the end of a wait in the terminal, while the page receives no tool events. */
 const RECHECK_MS = 3000;
-/** The sessions that are listed at first. Without an index, the list is also the only way to find older questions. */
-const FIRST_SESSIONS = { indexed: 200, unindexed: SESSION_ROWS };
 /** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
 const BACKLOG = { age: 5000, wait: 1000 };
 /** Maximum events in the list of all sessions. */
@@ -34,6 +32,7 @@ const DISCONNECTS = new Map([
 ]);
 
 /** @typedef {{session: string, first: AepEvent, latest: AepEvent}} ListedSession */
+/** @typedef {{entries: ListedSession[], next?: string | null, recent?: string}} Listing */
 
 /** Shows the state of the connection. @param {string} kind @param {string} text */
 function showLink(kind, text) {
@@ -55,6 +54,8 @@ class Follower {
   older;
   listedCount = 0;
   isListing = false;
+  /** Whether sessions are being listed to find older questions. */
+  isSearching = false;
   /** Ends everything that belongs to the current filter and token. */
   watching = new AbortController();
   /** Whether the page has lost events because it could not keep up. */
@@ -81,7 +82,7 @@ class Follower {
   stop() {
     this.watching.abort();
     this.watching = new AbortController();
-    this.isListed = this.isListing = this.isCurrent = false;
+    this.isListed = this.isListing = this.isSearching = this.isCurrent = false;
     this.loader = this.older = undefined;
     this.listedCount = 0;
     this.client.close();
@@ -100,10 +101,8 @@ class Follower {
     if (!this.awaySince) showLink("connecting", "connecting");
     for (const session of this.sessions.byName.values()) session.matchMs = undefined;
     try {
-      const isIndexed = await hasIndex(signal);
-      const limit = FIRST_SESSIONS[isIndexed ? "indexed" : "unindexed"];
-      const all = await this.listSessions({ signal }, limit);
-      const shown = isNarrowed() ? await this.listSessions({ filter, until, signal }, limit) : all;
+      const all = await this.listSessions({ signal });
+      const shown = isNarrowed() ? await this.listSessions({ filter, until, signal }) : all;
       const { cursor, entries } = shown;
       if (signal.aborted) return;
       if (all.recent) this.loadSeparately(!!all.next, signal);
@@ -111,9 +110,7 @@ class Follower {
       this.addMatches(shown);
       this.isListed = true;
       if (state.view) this.loader?.want(state.view.name);
-      const follow = (/** @type {string[]} */ searched) => this.followQuestions(all.recent ?? "start", cursor, searched);
-      if (all.recent && isIndexed) this.findQuestions(follow);
-      else follow(all.entries.map(({ session }) => session));
+      this.followQuestions(all, cursor);
       if (this.isSplit && !until) this.followEvents(this.listClient, cursor, filter);
       state.view?.reload(this.isSplit);
       const newest = until ? entries.toSorted((a, b) => b.latest.ms - a.latest.ms) : entries;
@@ -146,7 +143,7 @@ class Follower {
     let { before } = query;
     while (before !== null && entries.length < (recent ? wanted : SESSIONS)) {
       // Payloads are left out, since a session's latest event can be megabytes long.
-      const page = await this.client.sessions({ ...query, capture: "none", limit: wanted, before });
+      const page = await this.client.sessions({ ...query, capture: "none", limit: Math.min(wanted, 1000), before });
       for (const { session, first, latest } of page.sessions)
         entries.push({ session, first: parseEvent("", first), latest: parseEvent("", latest) });
       cursor ||= page.cursor;
@@ -163,7 +160,7 @@ class Follower {
     for (const { session, first } of entries) this.loader?.add(session, first.id);
   }
 
-  /** Adds a part of the list that matches the filter. @param {{entries: ListedSession[], next?: string | null}} list */
+  /** Adds a part of the list that matches the filter. @param {Listing} list */
   addMatches({ entries, next }) {
     for (const { first, latest } of entries.toReversed()) for (const event of [first, latest]) this.applyMatch(event);
     for (const { session } of entries) this.loader?.add(session, "");
@@ -187,18 +184,6 @@ class Follower {
     redraw();
   }
 
-  /** Replays all questions. @param {(sessions: string[]) => void} onFound Receives the sessions that may still wait. */
-  findQuestions(onFound) {
-    const questions = new OlderQuestions();
-    this.client.connect({
-      cursor: "start",
-      filter: QUESTION_EVENTS,
-      capture: "metadata",
-      onEvent: (event) => questions.apply(parseEvent("", event)),
-      onStatus: (status) => (status.state === "live" ? onFound(questions.sessions) : this.onStatus(status)),
-    });
-  }
-
   /** Prepares to read sessions one by one. @param {boolean} isPartial @param {AbortSignal} signal */
   loadSeparately(isPartial, signal) {
     const loader = new SessionLoader(this.client, LIFECYCLE, signal, (stored, live) => {
@@ -211,13 +196,33 @@ class Follower {
     loader.isPartial = isPartial;
   }
 
-  /** Reads the sessions that may have an open question from before the replay. @param {string[]} names */
-  searchOlder(names) {
-    const { loader } = this;
+  /** Reads the sessions that may have an open question from before the replay. @param {Listing} listed */
+  async searchOlder(listed) {
+    const { loader, watching: { signal } } = this;
     if (!loader?.isReplaying) return;
     loader.isReplaying = false;
-    for (const { name } of this.sessions.waiting()) loader.want(name);
-    for (const name of names) if (this.sessions.byName.get(name)?.activity !== "ended") loader.want(name);
+    for (const { session } of mayWait(listed.entries)) loader.want(session);
+    this.isSearching = true;
+    const entries = listed.next && (await hasIndex(signal)) ? await this.listAll(signal) : [];
+    if (signal.aborted) return;
+    this.isSearching = false;
+    for (const { session, first } of entries) loader.add(session, first.id);
+    const found = mayWait(entries);
+    this.addSessions(found);
+    for (const { session } of found) loader.want(session);
+    // The replay has found these questions, but perhaps not the names of their sessions.
+    for (const { name } of this.sessions.waiting().slice(-SEARCHED_SESSIONS)) loader.want(name);
+    redraw();
+  }
+
+  /** Lists up to `SESSIONS` sessions, and starts again after a failure. @param {AbortSignal} signal */
+  async listAll(signal) {
+    while (!signal.aborted) {
+      const list = await this.listSessions({ signal }, SESSIONS).catch(() => undefined);
+      if (list) return list.entries;
+      await new Promise((resolve) => setTimeout(resolve, LIST_RETRY));
+    }
+    return [];
   }
 
   /** @param {string[]} names @param {AbortSignal} signal */
@@ -233,15 +238,15 @@ class Follower {
     if (!signal.aborted) this.recent.prepend(timed.sort((a, b) => a.ms - b.ms).map(({ event }) => event));
   }
 
-  /** @param {string} start @param {string} cursor Where all events start after the replay. @param {string[]} searched */
-  followQuestions(start, cursor, searched) {
+  /** @param {Listing} listed @param {string} cursor Where all events start after the replay. */
+  followQuestions(listed, cursor) {
     this.client.connect({
-      cursor: start,
+      cursor: listed.recent ?? "start",
       filter: LIFECYCLE,
       onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
       onGap: ({ reason }) => (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) && this.start(),
       onStatus: (status) => {
-        if (status.state === "live") this.searchOlder(searched);
+        if (status.state === "live") this.searchOlder(listed);
         if (status.state === "live" && !this.isSplit) this.followEvents(this.client, cursor);
         else this.onStatus(status);
       },

@@ -27,6 +27,8 @@ class SessionLoader {
   earlyRows = 20;
   /** The id of each listed session's first event. @type {Map<string, string>} */
   firstIds = new Map();
+  /** The id of each session's first replayed event, for sessions that are listed later. @type {Map<string, string>} */
+  replayedIds = new Map();
   /** Whether the relay has sessions that are not listed. Any new name may then have earlier events. */
   isPartial = false;
 
@@ -45,12 +47,14 @@ class SessionLoader {
 
   /** @param {string} name @param {string} firstId */
   add(name, firstId) {
+    if (this.replayedIds.get(name) === firstId && !this.wanted.has(name)) this.unread.delete(name);
     if (this.firstIds.has(name)) return;
     this.unread.set(name, []);
     this.firstIds.set(name, firstId);
     if (this.firstIds.size <= TRACKED_SESSIONS) return;
     const [oldest] = this.firstIds.keys();
     this.firstIds.delete(oldest);
+    this.replayedIds.delete(oldest);
     if (!this.wanted.has(oldest)) this.unread.delete(oldest);
   }
 
@@ -86,6 +90,7 @@ class SessionLoader {
     if (this.isReplaying && !this.wanted.has(name)) {
       // A replay that has a session's first event has the others too.
       if (this.firstIds.get(name) === event.id || (event.epoch === 0 && event.seq === 0)) this.unread.delete(name);
+      else if (!this.replayedIds.has(name)) this.replayedIds.set(name, event.id);
       return false;
     }
     // The relay has stored these events too, so the request finds any that are dropped here.
