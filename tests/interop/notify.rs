@@ -347,16 +347,35 @@ fn invalid_settings_are_explained_without_showing_secrets() {
 #[test]
 fn a_stored_session_is_named_without_a_replay_of_the_history() {
     let (relay, (address, posts)) =
-        (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions()), start_receiver());
+        (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions().env("AEP_CORES", 1)), start_receiver());
     let started = |seq, data| agent_says("s", seq, "session.started", json!({ "data": data }));
     relay.publish(&[
         started(0, json!({"label": "first"})),
         started(1, json!({"cwd": "/src/api"})),
         started(2, json!({})),
     ]);
+    for first in (0..101_000).step_by(1000) {
+        relay.publish(&numbered("busy", first..first + 1000));
+    }
+    let before = relay.metric("history_pages", "");
     let _notify = Notify::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
-    let pages = relay.metric("history_pages", "");
+    let pages = relay.metric("history_pages", "") - before;
     assert!(pages <= 2, "{pages} pages were read from disk");
-    relay.publish(&[failure("s", 3)]);
+    // The second message has the name although the relay no longer does.
+    for seq in [3, 4] {
+        relay.publish(&[failure("s", seq)]);
+        assert_eq!(next(&posts, "200 OK").json()["message"], "coder in api failed");
+        assert_eq!(relay.request("DELETE", "/history?session=s", &[], b"").status, 200);
+    }
+}
+
+#[test]
+fn a_recent_session_keeps_its_name_after_its_start_is_removed() {
+    let (relay, (address, posts)) =
+        (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions()), start_receiver());
+    relay.publish(&[agent_says("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
+    let _notify = Notify::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
+    assert_eq!(relay.request("DELETE", "/history?session=s", &[], b"").status, 200);
+    relay.publish(&[failure("s", 1)]);
     assert_eq!(next(&posts, "200 OK").json()["message"], "coder in api failed");
 }

@@ -141,7 +141,7 @@ impl CursorFollower<'_, '_> {
 
     /// Reads the starts of the sessions that already exist, because only that event has a session's name.
     fn read_names(&mut self) -> Result<(), Box<dyn Error>> {
-        let Some(mut feed) = replay_starts(self.subscription.link)? else { return Ok(()) };
+        let mut feed = replay_starts(self.subscription.link)?;
         while feed.wait()? {
             while let Some((_, parsed)) = feed.next() {
                 if let ServerMessage::Event(text) = parsed {

@@ -12,7 +12,6 @@ use crate::ops::relay_url::RelayUrl;
 /// Maximum alerts that a summary lists. It counts the others. The body then fits ntfy's limit of 4,096 bytes.
 const LINES_MAX: usize = 10;
 /// Maximum bytes of a link. A longer one is replaced by the page's address.
-/// `add_names` receives the alerts that the message lists.
 const LINK_BYTES_MAX: usize = 2000;
 /// Maximum bytes of escaped text for Slack, which refuses a section of more than 3,000 characters.
 const SLACK_BYTES_MAX: usize = 2900;
@@ -26,6 +25,7 @@ pub(super) struct HumanMessage {
 
 impl HumanMessage {
     /// Describes one alert, or summarizes several with the questions first. `page` is the watch page's address.
+    /// `add_names` receives the alerts that the message lists.
     pub(super) fn new(alerts: &[Alert], page: Option<&RelayUrl>, add_names: impl FnOnce(&mut [Alert])) -> Self {
         let (questions, runs): (Vec<_>, Vec<_>) = alerts.iter().partition(|alert| alert.kind.is_question());
         let failed = runs.iter().filter(|alert| alert.kind == AlertKind::RunFailed).count();

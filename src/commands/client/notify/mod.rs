@@ -154,9 +154,10 @@ impl Notifier {
     ) -> Result<(), Box<dyn Error>> {
         let is_json = command.format == NotifyFormat::Json;
         let mut retries = PostRetries::default();
+        let mut stored_names = names::StoredNames::new(link);
         loop {
             let alerts = if is_json { self.wait_for_due(0, 1) } else { self.wait_for_due(GATHER_MS, usize::MAX) };
-            let add_names = |listed: &mut [Alert]| names::add_names(link, listed);
+            let add_names = |listed: &mut [Alert]| stored_names.add_to(listed);
             let message = (!is_json).then(|| HumanMessage::new(&alerts, command.link.as_ref(), add_names));
             let began = Instant::now();
             // An interrupt between the post and the save would repeat the message after a restart.

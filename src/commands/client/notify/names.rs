@@ -1,7 +1,10 @@
 //! Finds the names of sessions that began before `notify` did. Only `session.started` has a session's name.
 //!
-//! A relay that has only memory may evict that event at any time, so all names are read from it at the start. A history
-//! or a cluster can be far larger and keeps its events, so each name is read when a message needs it.
+//! The relay may remove that event at any time, so the names are read at the start. A history or a cluster can be too
+//! large for that. Only its recent names are read then, and each older one when a message first needs it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -11,15 +14,21 @@ use crate::commands::client::error::LinkError;
 use crate::commands::client::feed::Feed;
 use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::commands::client::notice;
+use crate::commands::client::tail::positions::session_key;
 use crate::commands::http::percent_encode;
 use crate::wire::json::value_at;
+
+/// Maximum names that [`StoredNames`] remembers. At the limit, it forgets the one that it read first.
+const CACHED_NAMES_MAX: usize = 1000;
+/// If the relay is silent for this long, a message is sent without the missing names.
+const NAME_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn query() -> String {
     format!("filter={}&capture=redacted", percent_encode(r#"{"type":"session.started"}"#))
 }
 
-/// Opens a replay of all `session.started` events, unless the relay keeps events outside its memory.
-pub(super) fn replay_starts(link: &RelayLink) -> Result<Option<Feed>, LinkError> {
+/// Opens a replay of the `session.started` events, from `recent_cursor` if the relay offers one.
+pub(super) fn replay_starts(link: &RelayLink) -> Result<Feed, LinkError> {
     #[derive(Deserialize)]
     struct EmptySessionList {
         recent_cursor: Option<String>,
@@ -29,27 +38,60 @@ pub(super) fn replay_starts(link: &RelayLink) -> Result<Option<Feed>, LinkError>
         Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => Vec::new(),
         other => other?.into_bytes(),
     };
-    if simd_json::from_slice::<EmptySessionList>(&mut list).is_ok_and(|list| list.recent_cursor.is_some()) {
-        return Ok(None);
-    }
-    let target = format!("/stream?{}&live=0&from=all", query());
-    Ok(Some(Feed::Stream(link.stream(&target, FEED_READ_TIMEOUT)?)))
+    let start = match simd_json::from_slice(&mut list) {
+        Ok(EmptySessionList { recent_cursor: Some(cursor) }) => format!("cursor={}", percent_encode(&cursor)),
+        _ => "from=all".to_owned(),
+    };
+    Ok(Feed::Stream(link.stream(&format!("/stream?{}&live=0&{start}", query()), FEED_READ_TIMEOUT)?))
 }
 
-/// Names the alerts that show a session's id. If the relay does not answer, they keep the id.
-pub(super) fn add_names(link: &RelayLink, alerts: &mut [Alert]) {
-    for alert in alerts {
-        let Some(agent) = alert.agent_before_session_id() else { continue };
-        match read_name(link, &alert.session) {
-            Ok(Some(name)) => alert.who = format!("{agent} in {name}"),
-            Ok(None) => {}
-            Err(error) => return notice(&format!("cannot read the name of a session: {error}")),
+/// The names that were read from `/history` for earlier messages.
+pub(super) struct StoredNames<'a> {
+    link: &'a RelayLink,
+    /// Each session's key and name.
+    cache: VecDeque<(String, String)>,
+}
+
+impl<'a> StoredNames<'a> {
+    pub(super) fn new(link: &'a RelayLink) -> Self {
+        Self { link, cache: VecDeque::new() }
+    }
+
+    /// Names the alerts that show a session's id. After a failed request, it uses only the cached names.
+    pub(super) fn add_to(&mut self, alerts: &mut [Alert]) {
+        let mut has_failed = false;
+        for alert in alerts {
+            let Some(agent) = alert.agent_before_session_id() else { continue };
+            if !has_failed && let Err(error) = self.load(&alert.session) {
+                notice(&format!("cannot read the name of a session: {error}"));
+                has_failed = true;
+            }
+            if let Some(name) = self.cached(&alert.session) {
+                alert.who = format!("{agent} in {name}");
+            }
         }
+    }
+
+    fn cached(&self, session: &str) -> Option<&str> {
+        let wanted = session_key(session);
+        self.cache.iter().find(|(key, _)| *key == wanted).map(|(_, name)| name.as_str())
+    }
+
+    fn load(&mut self, session: &str) -> Result<(), LinkError> {
+        if self.cached(session).is_none()
+            && let Some(name) = read_name(self.link, session)?
+        {
+            if self.cache.len() == CACHED_NAMES_MAX {
+                self.cache.pop_front();
+            }
+            self.cache.push_back((session_key(session).into_owned(), name));
+        }
+        Ok(())
     }
 }
 
 fn read_name(link: &RelayLink, session: &str) -> Result<Option<String>, LinkError> {
-    let page = link.get(&format!("/history?{}&session={}", query(), percent_encode(session)))?;
+    let page = link.get_within(&format!("/history?{}&session={}", query(), percent_encode(session)), NAME_TIMEOUT)?;
     let events = value_at(&page, 0).and_then(|page| page.member("events")).into_iter().flat_map(|list| list.elements());
     Ok(events.filter_map(|event| session_name(&EventAttributes::read(event.text))).last())
 }
