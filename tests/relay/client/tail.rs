@@ -242,3 +242,22 @@ fn a_new_positions_file_records_the_stored_sessions_without_a_replay() {
     let saved = saved.iter().map(|entry| (entry["session"].as_str().unwrap(), entry["seq"].as_u64().unwrap()));
     assert_eq!(saved.collect::<BTreeSet<_>>(), [("a", 2), ("b", 7), ("c", 0)].into());
 }
+
+#[test]
+fn a_new_positions_file_reads_a_session_only_back_to_its_last_position() {
+    let relay =
+        Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", scratch("data").display()));
+    relay.publish(&numbered("a", 0..2500));
+    relay.publish(&Vec::from_iter(
+        (0..25).map(|number| unplaced("attention.routed", "a").id(&format!("routed-{number}")).build()),
+    ));
+    let (address, path, (sender, requests)) = (relay.address(), scratch("positions"), std::sync::mpsc::channel());
+    let proxy = start_proxy(move |line| sender.send(line.to_owned()).ok().map(|()| address));
+    let mut tail = Running::start(client(proxy, None, &["tail", "-n=1", "--positions", path.to_str().unwrap()]));
+    wait_until("tail has subscribed", || relay.count("subscribers") == 1);
+    relay.publish(&numbered("b", 0..1));
+    assert_eq!(tail.status(), Some(0));
+    assert_eq!(requests.try_iter().filter(|line| line.contains("&session=a")).count(), 2);
+    let saved: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    assert_eq!(saved.iter().find(|entry| entry["session"] == "a").unwrap()["seq"], 2499);
+}

@@ -9,6 +9,8 @@ use crate::wire::json::{Value, value_at};
 
 /// Maximum items per page of `/history`.
 const PAGE_ITEMS_MAX: usize = 1000;
+/// Events per page in a search for a session's last position.
+const POSITION_PAGE_EVENTS: usize = 20;
 
 /// What the pages of `/history` report besides their items.
 #[derive(Default)]
@@ -44,7 +46,7 @@ impl<'a> HistoryClient<'a> {
     /// `since`.
     pub(super) fn sessions(&mut self, count: usize, since: Option<&str>) -> Result<Vec<LastMatch>, LinkError> {
         let since = since.map(|time| format!("&since={}", percent_encode(time))).unwrap_or_default();
-        self.read_pages(&since, count, |page| {
+        self.read_pages(&since, count, count, |page| {
             let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
             let ends = entries.filter_map(|entry| {
                 let latest = EventAttributes::read(entry.member("latest")?.text);
@@ -57,7 +59,7 @@ impl<'a> HistoryClient<'a> {
 
     /// Returns at least the last `count` events of a session if it has that many, the newest first.
     pub(super) fn events(&mut self, session: &str, count: usize) -> Result<Vec<String>, LinkError> {
-        self.read_pages(&format!("&session={}", percent_encode(session)), count, |page| {
+        self.read_pages(&format!("&session={}", percent_encode(session)), count, count, |page| {
             let events: Vec<_> = page.member("events").into_iter().flat_map(|list| list.elements()).collect();
             events.iter().rev().map(|event| event.text.to_owned()).collect()
         })
@@ -68,22 +70,33 @@ impl<'a> HistoryClient<'a> {
         let mut positions = Vec::new();
         for LastMatch { session, mut position, .. } in self.sessions(usize::MAX, None)?.into_iter().rev() {
             if position.is_none() {
-                position =
-                    self.events(&session, usize::MAX)?.iter().find_map(|text| EventAttributes::read(text).position);
+                position = self.last_position(&session)?;
             }
             positions.extend(position.map(|position| (session, position)));
         }
         Ok(positions)
     }
 
+    /// Reads a session backwards until an event has a position.
+    fn last_position(&mut self, session: &str) -> Result<Option<EventPosition>, LinkError> {
+        let parameters = format!("&session={}", percent_encode(session));
+        let mut positions = self.read_pages(&parameters, POSITION_PAGE_EVENTS, 1, |page| {
+            let events = page.member("events").into_iter().flat_map(|list| list.elements());
+            events.filter_map(|event| EventAttributes::read(event.text).position).collect()
+        })?;
+        Ok(positions.pop())
+    }
+
     /// Requests pages until `items_of` has found `count` items in them. `parameters` is appended to the query.
     fn read_pages<T>(
         &mut self,
         parameters: &str,
+        page_size: usize,
         count: usize,
         items_of: impl Fn(Value<'_>) -> Vec<T>,
     ) -> Result<Vec<T>, LinkError> {
-        let first = format!("/history?{}&limit={}{parameters}", self.subscription.query(), count.min(PAGE_ITEMS_MAX));
+        let first =
+            format!("/history?{}&limit={}{parameters}", self.subscription.query(), page_size.min(PAGE_ITEMS_MAX));
         let (mut target, mut items) = (first.clone(), Vec::new());
         loop {
             // Without an index for the filter, the relay may have to search all of its events.

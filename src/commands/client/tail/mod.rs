@@ -175,7 +175,7 @@ impl TailRun<'_, '_> {
         let cursor = if has_cursors {
             let notes = latest.read_history(&self.subscription)?;
             if notes.is_damaged {
-                notice("gap: the relay left out events that are damaged on its disk");
+                notice("gap: the relay left out events that are damaged in its history");
             }
             notes.cursor
         } else {
