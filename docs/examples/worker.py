@@ -30,6 +30,7 @@ WORKER_ID = str(uuid.uuid4())  # Each process needs its own.
 HEADERS = {"Content-Type": "application/x-ndjson"}
 if token := os.environ.get("AEP_TOKEN"):
     HEADERS["Authorization"] = f"Bearer {token}"
+# A copy of this worker that handles other types needs its own session_id in URL.
 SUBSCRIPTION = {
     "queue": "tasks",  # With a name, the filter can change and the backlog stays.
     "types": "task.submitted",
@@ -162,6 +163,17 @@ def work(task: Event) -> bool:
     return bool(reply["type"] == "event.acknowledged")
 
 
+def is_narrower(other: Event) -> bool:
+    """Return whether a filter gives this queue only some of this worker's types."""
+
+    def types(subscription: Event) -> set[str]:
+        value = subscription.get("types") or "*"
+        return {value} if isinstance(value, str) else set(value)
+
+    is_same_queue = "queue" in other and other["queue"] == SUBSCRIPTION.get("queue")
+    return is_same_queue and types(other) < types(SUBSCRIPTION)
+
+
 def listen() -> None:
     """Receive tasks until the stream ends or three heartbeats are missing."""
     url = f"{URL}&worker_id={WORKER_ID}"
@@ -177,6 +189,10 @@ def listen() -> None:
             if event["type"] == "subscription.rejected":
                 if event["payload"]["filter"] == SUBSCRIPTION:
                     raise ConnectionError(event["payload"]["error"]["message"])
+            elif event["type"] == "subscription.created":
+                # An old worker that reconnects during a deploy restores its filter.
+                if is_narrower(event["payload"]["filter"]):
+                    post(envelope("subscription.requested", SUBSCRIPTION))
             elif "attempt" in event["delivery"]:
                 held.append(event["delivery"]["sequence"])
                 inbox.put(event)

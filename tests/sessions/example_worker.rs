@@ -196,6 +196,10 @@ fn a_deploy_that_adds_a_type_to_the_filter_runs_every_task_once() {
     fleet.server.submit(&tasks);
     fleet.add_variant("wider");
     wait_until("the filter changes", || fleet.server.subscriptions()[0]["filter"]["types"].is_array());
+    // An old worker that reconnects restores its filter, and the new worker corrects that.
+    let old_filter = with(fleet.server.subscriptions()[0]["filter"].clone(), "types", "task.submitted");
+    fleet.server.enrol("worker", old_filter);
+    wait_until("the filter changes back", || fleet.server.subscriptions()[0]["filter"]["types"].is_array());
     tasks.extend([job("later"), with(job("call"), "type", "tool.call.requested")]);
     fleet.server.submit(&tasks[6..]);
     fleet.finish_long_tasks();

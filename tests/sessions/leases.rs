@@ -144,6 +144,9 @@ fn a_draining_worker_gets_no_new_task_and_returns_the_rest_without_an_attempt() 
         let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
         server.enrol("s", prefetch(2));
         let mut leaving = named(&server, "leaving");
+        // Two answers end its probation, so that it can hold two last attempts.
+        server.submit(&[task(), task()]);
+        (0..2).for_each(|_| server.accept("s", &[ack(&leaving.skip_to("task.submitted"))]));
         let tasks = [(); 3].map(|()| task_with(json!({"max_attempts": 1})));
         server.submit(&tasks);
         leaving.expect_tasks(&tasks[..2]);
@@ -154,6 +157,7 @@ fn a_draining_worker_gets_no_new_task_and_returns_the_rest_without_an_attempt() 
         expect_no_task(&server, &mut leaving);
         let mut staying = named(&server, "staying");
         expect_attempt(&mut staying, &tasks[2], 1);
+        server.accept("s", &[ack(&tasks[2])]);
         drop(leaving);
         expect_attempt(&mut staying, &tasks[1], 1);
         refused(&server.get("/aep/events?session_id=s&worker_id="), 400, "protocol_error");

@@ -89,6 +89,9 @@ fn a_client_that_opens_its_stream_first_can_choose_the_version() {
     let mut stream = Stream::first(&server, "b");
     enrol_v02(&server, "b", tracked());
     expect_v02(&mut stream, "session.ready");
+    // A producer of version 0.1 does not change it back.
+    server.accept("b", &[event("session.opened", json!({})), task()]);
+    assert_eq!(stream.skip_to("task.submitted")["spec_version"], "0.2");
 }
 
 #[test]

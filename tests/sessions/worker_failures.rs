@@ -56,12 +56,15 @@ fn a_crash_during_a_workers_second_task_uses_its_only_attempt() {
 fn killed_workers_hold_back_no_new_task_of_any_queue() {
     for (limit, killed, max_attempts) in [(8, 1, 3), (8, 1, 2), (1, 20, 2)] {
         let server = Server::plain();
-        server.enrol("s", prefetch(limit));
+        server.enrol("s", submitted(prefetch(limit)));
         server.enrol("s", with(prefetch(limit), "types", "tool.call.requested"));
         let mut workers: Vec<_> = (0..killed + 3).map(|_| Stream::join_or_first(&server, "s")).collect();
         let count = workers.len() * limit.div_ceil(3) as usize;
         server.submit(&(0..count).map(|_| task_with(json!({"max_attempts": max_attempts}))).collect::<Vec<_>>());
         wait_until("all tasks run", || pending(&server, "attempts") == vec![1; count]);
+        // Progress on two tasks shows that a worker can start a last attempt beside them.
+        let report = |id| progress(&json!({"id": id}), json!({}));
+        server.accept("s", &pending(&server, "event_id").into_iter().map(report).collect::<Vec<_>>());
         workers.truncate(3);
         wait_until("the streams end", || server.metric("connections", "kind=\"sse\"") == 3);
         if limit == 1 {
@@ -149,7 +152,7 @@ fn a_busy_second_queue_does_not_starve_a_last_attempt() {
 
 #[test]
 fn a_crash_uses_an_attempt_of_every_held_task_and_all_are_resent_at_once() {
-    let (server, mut stream) = queue(shared());
+    let (server, mut stream) = queue(prefetch(300));
     let tasks: Vec<_> = (0..300).map(|_| task()).collect();
     server.submit(&tasks);
     stream.expect_tasks(&tasks);

@@ -75,7 +75,9 @@ impl Gathering for Gathered {
             (Self::Unsubscribe(_, _, found), AdminPart::Unsubscribed(here)) => {
                 *found = found.zip(here).map(|(found, here)| found || here)
             }
-            _ => debug_assert!(false, "the response does not match the admin query"),
+            (Self::List(..) | Self::Stats(..) | Self::Redrive { .. } | Self::Unsubscribe(..), _) => {
+                tracing::error!("dropped a response that does not match its admin query");
+            }
         }
     }
 

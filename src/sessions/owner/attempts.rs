@@ -64,7 +64,7 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
 
 /// Leaves a due attempt to its work queue, or to the next stream if none is live. Returns whether it did.
 fn defer(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
-    let is_queued = session.deliveries.queues().options(key.subscription).is_some();
+    let is_queued = session.deliveries.queues.options(key.subscription).is_some();
     let is_over = session.deliveries.get(key).is_none_or(|pending| pending.is_over(at.now));
     if is_over || (session.viewers.has_live() && !is_queued) {
         return false;
@@ -137,7 +137,7 @@ pub(super) fn send(
     let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG, None));
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
     if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.stream_of(worker))) {
-        session.deliveries.assign(key, worker, is_named, at.now);
+        session.deliveries.assign(key, worker, is_named);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|viewer| viewer.name.clone()) {
             desk.ledger.write_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
                 session: session.incarnation,
@@ -145,7 +145,7 @@ pub(super) fn send(
                 subscription: number,
                 attempt: attempt.number,
                 worker,
-                task_hash: session.deliveries.get(key).map_or(0, Pending::task_hash),
+                task_hash: session.deliveries.get(key).map_or(0, |pending| pending.task),
                 timeout_ms: lease.ack_timeout_ms,
             }));
         }

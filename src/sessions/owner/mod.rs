@@ -127,7 +127,10 @@ impl SessionOwner {
 
     /// Handles a message for an owner. Returns any unfinished rest, which must be handled first in the next iteration.
     pub fn take(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: SessionMail) -> Option<SessionMail> {
-        let DecodedMail::Owner(message) = mail.decode() else { return None };
+        let DecodedMail::Owner(message) = mail.decode() else {
+            tracing::error!("a session owner dropped a message that was addressed to a client connection");
+            return None;
+        };
         self.handle(at, sent, from, message).map(SessionMail::from)
     }
 

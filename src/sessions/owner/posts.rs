@@ -172,17 +172,21 @@ impl SessionOwner {
     ) {
         let desk = &mut self.desk;
         if matches!(action, ControlAction::Open(_) | ControlAction::Capabilities | ControlAction::Subscribe) {
-            lives::set_version(desk, at, of, event.version());
+            // Every producer posts `session.opened`, which must not change what other clients' streams receive.
+            let is_watched = desk.book.get(of).is_some_and(|session| !session.viewers.is_empty());
+            if !(is_watched && matches!(action, ControlAction::Open(_))) {
+                lives::set_version(desk, at, of, event.version());
+            }
         }
         match action {
             ControlAction::Nothing
             | ControlAction::Heartbeat(None)
             | ControlAction::Close
             | ControlAction::Open(None) => {}
-            ControlAction::Heartbeat(Some(worker)) => workers::note_alive(desk, at, of, &worker),
+            ControlAction::Heartbeat(Some(worker)) => workers::note_heartbeat(desk, at, of, &worker, false),
             ControlAction::Acknowledge(about) => acks::acknowledge(desk, at, of, control::target(event, &about)),
             ControlAction::Renew => acks::renew(desk, at, of, event),
-            ControlAction::Drain(worker) => workers::drain(desk, of, &worker),
+            ControlAction::Drain(worker) => workers::note_heartbeat(desk, at, of, &worker, true),
             ControlAction::Reject(about, nack) => acks::reject(desk, at, of, control::target(event, &about), &nack),
             ControlAction::Subscribe => {
                 if let Some(replay) = subscriptions::subscribe(desk, at, of, event) {

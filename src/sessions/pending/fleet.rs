@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::lease::AnswerTarget;
-use super::workers::{EXIT_TIME, QueueWorker, WorkerId};
-use super::{Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease};
+use super::workers::{EXIT_TIME, QueueWorker, WorkerHealth, WorkerId};
+use super::{AT_ONCE, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease};
 use crate::base::time::{Deadline, Now};
 
 /// How long after a missed task the relay ends a worker's stream. A live worker then reconnects.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// How long failing workers leave last attempts to the replacement of a healthy worker that has stopped.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(30);
 
 const WORKER_FAILED: &str =
     r#"{"code":"session_error","message":"the worker disconnected without an answer","retryable":true}"#;
@@ -34,6 +36,7 @@ pub(super) struct WorkerFleet {
     pub(super) removals: BTreeMap<WorkerId, (Deadline, Option<Duration>)>,
     /// The crashes that a new worker starts with, because a worker in a crash loop may have a new name each time.
     pub(super) crashes: u8,
+    pub(super) replacement_due: Option<Deadline>,
 }
 
 impl Deliveries {
@@ -63,7 +66,7 @@ impl Deliveries {
         match self.fleet.removals.get_mut(&id) {
             Some((at, Some(grace))) => *at = now.after(*grace),
             // A worker that the relay disconnected is forgotten with its last lease.
-            Some((Deadline(0), None)) | None => {}
+            Some((AT_ONCE, None)) | None => {}
             Some(_) => _ = self.fleet.removals.remove(&id),
         }
         (worker.last_active, worker.missed, worker.has_missed_several) = (Some(now), None, false);
@@ -74,10 +77,12 @@ impl Deliveries {
         let Some(id) = answered.worker else { return };
         self.note_life(id, now);
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
-        worker.stays_from = Some(worker.stays_from.map_or(now.after(EXIT_TIME), |_| Deadline(0)));
-        (worker.failures, worker.failed_at) =
-            if has_failed { (worker.failures.saturating_add(1), Some(now)) } else { (0, None) };
-        if !has_failed && std::mem::take(&mut worker.crashes) > 0 {
+        worker.probation_ends = Some(worker.probation_ends.map_or(now.after(EXIT_TIME), |_| AT_ONCE));
+        if has_failed {
+            return worker.note_failure(answered.content, now);
+        }
+        worker.failed_tasks.clear();
+        if std::mem::take(&mut worker.crashes) > 0 {
             self.fleet.crashes = 0;
         }
     }
@@ -101,7 +106,7 @@ impl Deliveries {
         let entry = self.subscriptions.get(&key.subscription).and_then(|entries| entries.get(key.sequence));
         let Some(entry @ &Pending { worker: Some(id), .. }) = entry.filter(is_overdue) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
-        (worker.failures, worker.failed_at) = (worker.failures.saturating_add(1), Some(now));
+        worker.note_failure(entry.content, now);
         if worker.last_active.is_none_or(|last| last.after(entry.policy().ack_timeout()) <= entry.fails_at) {
             let (first, _) = worker.missed.get_or_insert_with(|| (entry.event_id.clone(), entry.attempts()));
             worker.has_missed_several |= *first != entry.event_id;
@@ -110,15 +115,20 @@ impl Deliveries {
         }
     }
 
-    /// Records that a worker's stream has ended without notice.
-    pub(crate) fn note_broken_stream(&mut self, worker: WorkerId) {
-        let failed = self.fleet.workers.get(&worker).filter(|one| !one.leases.is_empty() || one.failures > 0);
-        self.fleet.crashes = failed.map_or(self.fleet.crashes, |one| one.crashes.saturating_add(1));
+    /// Records that a worker drains, or that its stream has ended.
+    pub(crate) fn note_departure(&mut self, id: WorkerId, why: Departure, now: Now) {
+        let Some(worker) = self.fleet.workers.get(&id) else { return };
+        if why == Departure::Failure && !(worker.leases.is_empty() && worker.failed_tasks.is_empty()) {
+            self.fleet.crashes = worker.crashes.saturating_add(1);
+        }
+        if worker.health() == WorkerHealth::Healthy && worker.last_active.is_some() {
+            self.fleet.replacement_due = Some(now.after(REPLACEMENT_TIME));
+        }
     }
 
     /// Keeps a disconnected worker's leases for `grace`. Without one, they stay until they run out, and use no attempt.
     pub(crate) fn await_return(&mut self, worker: WorkerId, grace: Option<Duration>, now: Now) {
-        self.fleet.removals.insert(worker, (grace.map_or(Deadline(0), |grace| now.after(grace)), grace));
+        self.fleet.removals.insert(worker, (grace.map_or(AT_ONCE, |grace| now.after(grace)), grace));
         for (_, key) in self.held_by(worker) {
             self.change(key, |entry| match grace {
                 _ if entry.lease == QueueLease::Unconfirmed => {}
@@ -145,7 +155,7 @@ impl Deliveries {
         if resumed.is_none() {
             let was_busy = u8::from(!worker.leases.is_empty());
             (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(was_busy), Some(now));
-            (worker.first_task_at, worker.stays_from) = (None, None);
+            worker.probation_ends = None;
         }
         let mut lost = Vec::new();
         for (_, key) in self.held_by(id) {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::retry::RetryPolicy;
 use super::workers::WorkerId;
-use super::{Attempt, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX};
-use crate::base::time::{Deadline, Now};
+use super::{AT_ONCE, Attempt, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX};
+use crate::base::time::Now;
 
 /// The properties of an event that its lease depends on.
 #[derive(Debug, Clone, Copy)]
@@ -72,15 +72,6 @@ impl Pending {
         self
     }
 
-    pub(crate) const fn is_suspect(&self) -> bool {
-        self.is_suspect
-    }
-
-    /// Returns the hash of the event's `task_id`, or 0.
-    pub(crate) const fn task_hash(&self) -> u32 {
-        self.task
-    }
-
     pub(crate) fn ack_timeout_ms(&self) -> u64 {
         self.policy().ack_timeout_ms
     }
@@ -119,13 +110,13 @@ impl Deliveries {
     /// must be restored in the order in which they were sent.
     pub(crate) fn restore_lease(&mut self, key: PendingKey, worker: WorkerId, task: u32, timeout_ms: u64, now: Now) {
         self.describe(key, timeout_ms, 0, task);
-        self.fleet.removals.insert(worker, (Deadline(0), None));
+        self.fleet.removals.insert(worker, (AT_ONCE, None));
         let order = self.progress.next_order();
         self.change(key, |entry| {
             (entry.lease, entry.order) = (QueueLease::Held, order);
             entry.fails_at = now.after(entry.policy().ack_timeout());
         });
-        self.assign(key, worker, true, now);
+        self.assign(key, worker, true);
     }
 
     pub(crate) fn restore_suspect(&mut self, key: PendingKey) {
@@ -167,9 +158,6 @@ impl Deliveries {
             if self.restart_timeout(key, now) {
                 let own = self.get(key).filter(|entry| report.is_from_holder(entry)).map(|entry| entry.worker);
                 is_held |= own.is_some();
-                if let Some(worker) = own.flatten() {
-                    self.note_life(worker, now);
-                }
                 self.change(key, |entry| {
                     if own.is_some() {
                         entry.confirm();
@@ -178,6 +166,9 @@ impl Deliveries {
                     let order = earliest.entry(entry.worker).or_insert(entry.order);
                     *order = entry.order.min(*order);
                 });
+                if let Some(worker) = own.flatten() {
+                    self.note_progress(worker, key, report.attempt, now);
+                }
             }
         }
         if let Some(worker) = report.worker.flatten().filter(|_| !is_held && report.attempt.is_some()) {
@@ -194,6 +185,17 @@ impl Deliveries {
             }
         }
         LeaseRenewal { examined, is_held }
+    }
+
+    /// Records what progress proves: that a worker runs two tasks, or has not restarted since an earlier attempt.
+    fn note_progress(&mut self, id: WorkerId, key: PendingKey, attempt: Option<u32>, now: Now) {
+        self.note_life(id, now);
+        let is_running = |entry: &&Pending| entry.is_started && entry.lease == QueueLease::Held;
+        let is_parallel = self.held_by(id).iter().filter_map(|(_, key)| self.get(*key)).filter(is_running).count() > 1;
+        let has_survived = attempt.is_some() && attempt < self.get(key).map(Pending::attempts);
+        let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
+        worker.probation_ends = is_parallel.then_some(AT_ONCE).or(worker.probation_ends);
+        worker.crashes = if has_survived { 0 } else { worker.crashes };
     }
 
     /// Gives an attempt its whole ack timeout again. Returns false if it has already failed or was not sent.

@@ -28,6 +28,7 @@ use workers::{AttemptRisk, WorkerId};
 
 /// The deadline of a timer that is not running.
 const NEVER: Deadline = Deadline(u64::MAX);
+const AT_ONCE: Deadline = Deadline(0);
 
 /// The most pending deliveries that may share one event id. An ack examines all of them.
 const SAME_ID_MAX: usize = 1024;
@@ -72,13 +73,13 @@ pub struct Pending {
     /// has the same attempt number.
     is_interrupted: bool,
     /// A worker crashed or hung while it held this delivery, which may have been the cause.
-    is_suspect: bool,
+    pub(crate) is_suspect: bool,
     /// Its worker has reported progress on the last attempt.
     is_started: bool,
     /// A checksum of the event, which tells apart events that share an id. 0 until this process has sent it.
     content: u32,
     /// A hash of the event's `task_id`. 0 if it has none or has not been sent.
-    task: u32,
+    pub(crate) task: u32,
 }
 
 /// Unix milliseconds in six bytes, which last until the year 10889.
@@ -173,7 +174,7 @@ pub struct Deliveries {
     /// Keyed, so that no client can choose ids that collide.
     hasher: RandomState,
     progress: AckProgress,
-    queues: WorkQueues,
+    pub(crate) queues: WorkQueues,
     fleet: WorkerFleet,
     /// The sequences of the events that must not be sent, because their commit has not finished. Ascending.
     unstored: VecDeque<u64>,
@@ -309,11 +310,8 @@ impl Pending {
     }
 
     fn risk_of(&self, attempt: u32) -> AttemptRisk {
-        AttemptRisk {
-            is_retry: attempt > 1,
-            is_last: attempt >= self.policy().max_attempts,
-            is_suspect: self.is_suspect,
-        }
+        let is_last = attempt >= self.policy().max_attempts;
+        AttemptRisk { is_retry: attempt > 1, is_last, is_suspect: self.is_suspect }
     }
 
     fn is_in_flight(&self, now: Now) -> bool {
@@ -364,14 +362,6 @@ impl Deliveries {
         }
         self.active += usize::from(entry.fails_at != NEVER);
         self.subscriptions.entry(key.subscription).or_default().insert(key.sequence, entry);
-    }
-
-    pub(crate) const fn queues(&self) -> &WorkQueues {
-        &self.queues
-    }
-
-    pub(crate) const fn queues_mut(&mut self) -> &mut WorkQueues {
-        &mut self.queues
     }
 
     /// Holds back the deliveries of the newest event until [`Self::end_commit`].

@@ -41,16 +41,16 @@ pub(crate) struct DeliveryOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueueLane {
     risk: AttemptRisk,
-    /// The only worker that may take these deliveries, because it may still be running them.
-    only_for: Option<WorkerId>,
+    /// The worker that has first choice of these deliveries, because it may still be running them.
+    holder: Option<WorkerId>,
 }
 
 impl QueueLane {
     /// Returns a delivery's lane, if it is ready to be sent.
     fn of(entry: &Pending) -> Option<Self> {
-        let only_for = entry.worker.filter(|_| entry.lease == QueueLease::Unconfirmed && !entry.is_last());
+        let holder = entry.worker.filter(|_| entry.lease == QueueLease::Unconfirmed && !entry.is_last());
         let next = entry.attempts() + u32::from(!entry.is_interrupted);
-        (entry.fails_at == NEVER || only_for.is_some()).then(|| Self { risk: entry.risk_of(next), only_for })
+        (entry.fails_at == NEVER || holder.is_some()).then(|| Self { risk: entry.risk_of(next), holder })
     }
 }
 
@@ -184,24 +184,37 @@ impl Deliveries {
         let best = LazyCell::new(|| self.best_health(connected));
         let open = queues.iter().filter(|(_, one)| !one.is_stopped && one.in_flight.len() < one.options.max_in_flight);
         let lanes = open.flat_map(|(number, queue)| queue.ready.iter().map(|lane| (*number, queue.options, lane)));
-        let heads = lanes.filter_map(|(subscription, options, (&QueueLane { risk, only_for }, ready))| {
+        let record = |id| self.fleet.workers.get(&id).unwrap_or(&unknown);
+        // A steady flow of last attempts would starve a suspect, so one worker takes none that is newer.
+        let suspects = lanes.clone().filter(|(_, _, (lane, _))| lane.risk.is_suspect);
+        let reserved = suspects.filter_map(|(_, _, (_, ready))| ready.first()).min().and_then(|oldest| {
+            let load = |id: &WorkerId| (record(*id).health(), record(*id).count(|_, held| held.is_last));
+            Some((live.clone().min_by_key(load)?, *oldest))
+        });
+        let heads = lanes.filter_map(|(subscription, options, (&QueueLane { risk, holder }, ready))| {
             let key = PendingKey { sequence: *ready.first().filter(|first| self.is_stored(**first))?, subscription };
             if !options.is_shared {
                 return Some((now, true, key, None));
             }
+            holder.is_none_or(|holder| live.clone().any(|id| id == holder)).then_some(())?;
             let previous = self.get(key)?.worker;
-            let offers = live.clone().filter(|id| only_for.is_none_or(|only| only == *id)).filter_map(|id| {
-                let worker = self.fleet.workers.get(&id).unwrap_or(&unknown);
+            let reserved = reserved.filter(|(_, oldest)| risk.is_last && *oldest < key.sequence).map(|(id, _)| id);
+            let offers = live.clone().filter_map(|id| {
+                let (worker, is_handover) = (record(id), holder != Some(id));
                 worker.has_credit(subscription, options.prefetch, total?).then_some(())?;
+                (reserved != Some(id) || worker.held.is_empty()).then_some(())?;
                 let is_worse = worker.health() != WorkerHealth::Healthy && Some(worker.health()) != *best;
-                let trusted_from = if is_worse { worker.trusted_from(risk)?.max(now) } else { now };
-                let from = trusted_from.max(worker.safe_from(risk, options.prefetch != usize::MAX)?);
+                let is_failing = risk.is_last && worker.health() == WorkerHealth::FailedRepeatedly;
+                let awaited = self.fleet.replacement_due.filter(|_| is_failing).unwrap_or(now);
+                let from = if is_worse { worker.penalty_ends(risk)? } else { awaited }.max(now);
+                let from = from.max(worker.danger_ends(risk, options.prefetch == usize::MAX && is_handover)?);
                 let is_avoided = previous == Some(id) || (is_worse && (risk.is_retry || risk.is_last));
-                Some((from, is_avoided, worker.leases.len(), worker.last_order, id))
+                // The earliest offer wins. Ties go to the holder, and then to the least loaded and longest idle.
+                Some((from, is_handover, is_avoided, worker.leases.len(), worker.last_order, id))
             });
-            offers.min().map(|(from, .., id)| (from, only_for.is_none(), key, Some(id)))
+            offers.min().map(|(from, .., id)| (from, holder.is_none(), key, Some(id)))
         });
-        heads.min().map(|(from, _, key, worker)| (from, key, worker))
+        heads.min().map(|(from, _is_unheld, key, worker)| (from, key, worker))
     }
 
     /// Returns the earliest arrival or previous attempt among the first deliveries of all lanes, in Unix milliseconds.
@@ -235,9 +248,8 @@ impl Deliveries {
     }
 
     /// Records which stream received the attempt that has just begun.
-    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId, is_named: bool, now: Now) {
-        let record = self.fleet.workers.entry(worker).or_default();
-        (record.is_named, record.first_task_at) = (is_named, record.first_task_at.or(Some(now)));
+    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId, is_named: bool) {
+        self.fleet.workers.entry(worker).or_default().is_named = is_named;
         self.change(key, |entry| (entry.worker, entry.is_started) = (Some(worker), false));
     }
 }

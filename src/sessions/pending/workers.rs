@@ -4,14 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use super::PendingKey;
+use super::{AT_ONCE, PendingKey};
 use crate::base::time::{Deadline, Now};
 
-/// How long last attempts wait after a worker's first task and first answer, in case it does one task and exits.
+/// How long a worker stays on probation after its first answer, in case it does one task and exits.
 pub(super) const EXIT_TIME: Duration = Duration::from_secs(3);
+/// How long one or two failures keep a last retry from a worker.
+const DOUBT_TIME: Duration = Duration::from_secs(10);
+/// Without `prefetch`, the most suspects and last attempts that a worker holds during its probation, and after it.
+const AT_RISK_MAX: (usize, usize) = (4, 32);
 /// From this many failures in a row, a worker pauses for a second. Each further failure doubles the pause.
-const FAILURES_BEFORE_PAUSE: u8 = 3;
-const PAUSE_DOUBLINGS_MAX: u8 = 6;
+const FAILURES_BEFORE_PAUSE: usize = 3;
+const PAUSE_DOUBLINGS_MAX: usize = 6;
 
 /// Identifies a worker within its session. A stream that takes over a worker's name also takes over its id.
 pub(crate) type WorkerId = NonZeroU32;
@@ -43,15 +47,14 @@ pub(super) struct QueueWorker {
     /// The send order of its newest task.
     pub(super) last_order: u64,
     pub(super) is_named: bool,
-    /// Its nacks and timeouts since its last ack.
-    pub(super) failures: u8,
+    /// The checksums of the first few tasks that it rejected or let time out since its last ack.
+    pub(super) failed_tasks: Vec<u32>,
     /// How many streams in a row ended without an ack, including those of the workers that it replaced.
     pub(super) crashes: u8,
     pub(super) failed_at: Option<Now>,
     pub(super) last_active: Option<Now>,
-    pub(super) first_task_at: Option<Now>,
-    /// From when it is known to go on after a task. `None` before its first answer.
-    pub(super) stays_from: Option<Deadline>,
+    /// From when it is known to start more than one task. `None` until it answers one or reports progress on two.
+    pub(super) probation_ends: Option<Deadline>,
     /// The event id and attempt of the first task that timed out since it last showed life.
     pub(super) missed: Option<(Box<str>, u32)>,
     pub(super) has_missed_several: bool,
@@ -59,8 +62,14 @@ pub(super) struct QueueWorker {
 
 impl QueueWorker {
     /// Returns its failures in a row. One crash is not among them, because any deploy or outage causes that.
-    fn streak(&self) -> u8 {
-        self.failures.saturating_add(self.crashes.saturating_sub(1))
+    fn streak(&self) -> usize {
+        self.failed_tasks.len() + usize::from(self.crashes.saturating_sub(1))
+    }
+
+    pub(super) fn note_failure(&mut self, task: u32, now: Now) {
+        self.failed_tasks.extend((!self.failed_tasks.contains(&task)).then_some(task));
+        self.failed_tasks.truncate(FAILURES_BEFORE_PAUSE + PAUSE_DOUBLINGS_MAX);
+        self.failed_at = Some(now);
     }
 
     pub(super) fn health(&self) -> WorkerHealth {
@@ -73,36 +82,38 @@ impl QueueWorker {
         }
     }
 
+    /// Counts the confirmed leases whose queue and risk match.
+    pub(super) fn count(&self, matches: impl Fn(u32, AttemptRisk) -> bool) -> usize {
+        self.held.iter().filter(|((queue, risk), _)| matches(*queue, *risk)).map(|(_, count)| count).sum()
+    }
+
     /// Returns whether it holds fewer than `prefetch` tasks of a queue, and fewer than `total` of all queues.
     pub(super) fn has_credit(&self, subscription: u32, prefetch: usize, total: usize) -> bool {
         let total = if self.has_missed_several { 1 } else { total };
-        let in_queue = self.held.iter().filter(|((queue, _), _)| *queue == subscription).map(|(_, count)| count);
-        self.held.values().sum::<usize>() < total && in_queue.sum::<usize>() < prefetch
+        self.count(|_, _| true) < total && self.count(|queue, _| queue == subscription) < prefetch
     }
 
-    /// Returns from when it may take an attempt although a healthier worker exists.
-    pub(super) fn trusted_from(&self, risk: AttemptRisk) -> Option<Deadline> {
-        if self.missed.is_some() || (risk.is_retry && risk.is_last) {
-            return None;
-        }
-        let doublings = self.streak().checked_sub(FAILURES_BEFORE_PAUSE).filter(|_| risk.is_retry || risk.is_last);
-        let Some(doublings) = doublings else { return Some(Deadline(0)) };
-        Some(self.failed_at?.after(Duration::from_secs(1 << doublings.min(PAUSE_DOUBLINGS_MAX))))
+    /// Returns until when it leaves an attempt to healthier workers, or `None` if it does so until it recovers.
+    pub(super) fn penalty_ends(&self, risk: AttemptRisk) -> Option<Deadline> {
+        let pause = match (self.streak().checked_sub(FAILURES_BEFORE_PAUSE), risk.is_retry, risk.is_last) {
+            _ if self.missed.is_some() => return None,
+            (Some(_), true, true) => return None,
+            (None, true, true) => DOUBT_TIME,
+            (None, ..) | (_, false, false) => return Some(AT_ONCE),
+            (Some(doublings), ..) => Duration::from_secs(1 << doublings.min(PAUSE_DOUBLINGS_MAX)),
+        };
+        Some(self.failed_at?.after(pause))
     }
 
-    /// Returns from when it may take an attempt without putting a last attempt in avoidable danger.
-    pub(super) fn safe_from(&self, risk: AttemptRisk, has_prefetch: bool) -> Option<Deadline> {
-        let held = || self.held.keys().map(|(_, risk)| risk);
-        if risk.is_suspect && held().any(|other| other.is_suspect && (other.is_last || risk.is_last)) {
-            return None;
-        }
-        if !risk.is_last {
-            return Some(Deadline(0));
-        }
-        let may_not_start = !has_prefetch && held().any(|other| other.is_last || self.stays_from.is_none());
+    /// Returns when it can take an attempt without endangering a task, or `None` if it must answer first.
+    pub(super) fn danger_ends(&self, risk: AttemptRisk, is_unlimited: bool) -> Option<Deadline> {
+        let conflicts = self.count(|_, held| (risk.is_suspect && held.is_last) || (risk.is_last && held.is_suspect));
+        let is_capped = is_unlimited && (risk.is_last || risk.is_suspect);
+        let at_risk = self.count(|_, held| is_capped && (held.is_last || held.is_suspect));
         // A client without a name may not know that it should answer every task.
         let is_frozen = self.has_missed_several && self.is_named;
-        let first_task = held().next().and(self.first_task_at).map(|at| at.after(EXIT_TIME));
-        (!may_not_start && !is_frozen).then(|| self.stays_from.or(first_task).unwrap_or(Deadline(0)))
+        (conflicts == 0 && at_risk < AT_RISK_MAX.1 && !(risk.is_last && is_frozen)).then_some(())?;
+        let is_first = self.held.is_empty() && self.probation_ends.is_none();
+        if (risk.is_last && !is_first) || at_risk >= AT_RISK_MAX.0 { self.probation_ends } else { Some(AT_ONCE) }
     }
 }

@@ -8,6 +8,7 @@ mod fleet;
 mod process;
 mod requests;
 mod rules;
+mod scripts;
 mod watching;
 mod workers;
 

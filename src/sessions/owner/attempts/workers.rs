@@ -23,18 +23,13 @@ pub(crate) fn attach(desk: &mut Desk, at: Moment, of: SessionRef, stream: Stream
     }
 }
 
-/// Stops sending shared deliveries to the worker with this name, if it is connected.
-pub(crate) fn drain(desk: &mut Desk, of: SessionRef, name: &str) {
-    if let Some(viewer) = desk.book.get_mut(of).and_then(|session| session.viewers.named(name)) {
+/// Handles a named worker's heartbeat. A worker that `is_draining` gets no more shared deliveries on its stream.
+pub(crate) fn note_heartbeat(desk: &mut Desk, at: Moment, of: SessionRef, name: &str, is_draining: bool) {
+    let Some(session) = desk.book.get_mut(of) else { return };
+    if let Some(viewer) = session.viewers.named(name).filter(|_| is_draining) {
         viewer.is_draining = true;
-    }
-}
-
-/// Records that the worker with this name has shown life.
-pub(crate) fn note_alive(desk: &mut Desk, at: Moment, of: SessionRef, name: &str) {
-    if let Some(session) = desk.book.get_mut(of)
-        && let Some(worker) = session.viewers.id_of(name)
-    {
+        session.deliveries.note_departure(viewer.worker, Departure::Declared, at.now);
+    } else if let Some(worker) = session.viewers.id_of(name) {
         session.deliveries.note_life(worker, at.now);
     }
 }
@@ -57,9 +52,7 @@ pub(crate) fn leave(
         Departure::Failure if viewer.is_draining => Departure::Declared,
         _ => why,
     };
-    if why == Departure::Failure {
-        session.deliveries.note_broken_stream(viewer.worker);
-    }
+    session.deliveries.note_departure(viewer.worker, why, at.now);
     let may_return = viewer.name.is_some() && !viewer.is_draining && (viewer.is_dismissed || !grace.is_zero());
     if may_return && session.deliveries.has_record(viewer.worker) {
         session.deliveries.await_return(viewer.worker, (!viewer.is_dismissed).then_some(grace), at.now);
@@ -104,7 +97,7 @@ fn take_back(desk: &mut Desk, at: Moment, of: SessionRef, keys: Vec<PendingKey>,
         session.deliveries.take_back(key, why, at.now);
         let Some(pending) = session.deliveries.get(key) else { continue };
         let (session, PendingKey { sequence, subscription }) = (session.incarnation, key);
-        let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect().into() };
+        let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect.into() };
         desk.ledger.write_delivery_edit(DeliveryEdit::ReleaseLease(row));
         // Without this row, a restart would give back the attempt that the failure used.
         if let Some(nack) = pending.nack().filter(|_| desk.ledger.admits()) {

@@ -30,12 +30,6 @@ pub(crate) struct SessionViewer {
     pub(crate) skips_settled_below: u64,
 }
 
-impl SessionViewer {
-    const fn takes_tasks(&self) -> bool {
-        self.is_live && !self.is_draining && !self.is_dismissed
-    }
-}
-
 /// The streams that are attached to one session.
 #[derive(Debug, Default)]
 pub struct Viewers {
@@ -144,7 +138,7 @@ impl Viewers {
     }
 
     pub(crate) fn workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
-        self.streams.values().filter(|viewer| viewer.takes_tasks()).map(|viewer| viewer.worker)
+        self.streams.values().filter(|one| one.is_live && !one.is_draining && !one.is_dismissed).map(|one| one.worker)
     }
 
     pub(crate) fn get_mut(&mut self, stream: StreamAddress) -> Option<&mut SessionViewer> {

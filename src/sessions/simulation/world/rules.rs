@@ -11,7 +11,7 @@ use crate::sessions::simulation::listener::Listener;
 
 const TASKS: usize = 40;
 const POISON: usize = 7;
-/// How long last attempts may wait after a worker's first task and first answer.
+/// How long last attempts may wait after a worker's first answer.
 const EXIT_MS: u64 = 3000;
 const UNLIMITED: usize = usize::MAX;
 
@@ -41,6 +41,10 @@ struct ModelTask {
     is_done: bool,
     /// A worker crashed or froze while it held the task.
     was_abandoned: bool,
+    /// Its last attempt ran beside the poison task's first, when nothing marked that task as dangerous.
+    met_unknown_poison: bool,
+    /// Its worker has restarted under the same name, and it has not been sent since.
+    awaits_resend: bool,
 }
 
 struct RunningTask {
@@ -56,7 +60,8 @@ struct ModelWorker {
     running: Vec<RunningTask>,
     /// The times of this process's acks.
     acks: Vec<u64>,
-    first_task_at: Option<u64>,
+    /// This process has reported progress on two tasks at once.
+    is_parallel: bool,
     restarts: usize,
 }
 
@@ -81,10 +86,10 @@ impl World {
             fault => (&FAULTS[fault - 4..=fault - 4], false),
         };
         // A task can survive a fault only if it has attempts left when the fault shows.
-        let attempts_min = match (faults, has_poison) {
-            ([], false) | ([_, _, ..], _) => 1,
-            ([] | [Conduct::Frozen | Conduct::Rejects], _) => 2,
-            ([_], _) => 3,
+        let attempts_min = match faults {
+            [Conduct::Frozen | Conduct::Rejects] => 2,
+            [Conduct::Restarts | Conduct::IsReplaced] => 3,
+            _ => 1,
         };
         let mut check = RuleCheck::new(self, faults, has_poison);
         for _ in 0..1000 {
@@ -122,7 +127,7 @@ impl<'a> RuleCheck<'a> {
                 stream,
                 running: Vec::new(),
                 acks: Vec::new(),
-                first_task_at: None,
+                is_parallel: false,
                 restarts: 0,
             }
         };
@@ -173,9 +178,15 @@ impl<'a> RuleCheck<'a> {
     fn crash(&mut self, index: usize, keeps_name: bool) {
         let worker = &mut self.workers[index];
         let held: Vec<_> = worker.running.drain(..).map(|run| run.task).collect();
-        held.iter().for_each(|task| self.tasks[*task].was_abandoned = true);
+        let is_first_poisoning = self.has_poison && held.contains(&POISON) && self.tasks[POISON].attempt == 1;
+        for &number in &held {
+            let task = &mut self.tasks[number];
+            task.was_abandoned = true;
+            task.met_unknown_poison = is_first_poisoning && task.attempt == task.max_attempts;
+            task.awaits_resend = keeps_name && task.attempt < task.max_attempts;
+        }
         worker.acks.clear();
-        worker.first_task_at = None;
+        worker.is_parallel = false;
         worker.restarts += 1;
         if !keeps_name {
             worker.name = format!("{:?}{index}-{}", worker.conduct, worker.restarts);
@@ -191,6 +202,8 @@ impl<'a> RuleCheck<'a> {
         let ModelWorker { conduct, ref running, .. } = self.workers[index];
         let runs: Vec<_> = running.iter().map(|run| (run.task, run.ends_at)).collect();
         let is_poisoned = self.has_poison && runs.iter().any(|(task, _)| *task == POISON);
+        let unfinished = runs.iter().filter(|(_, ends_at)| *ends_at > self.world.clock).count();
+        self.workers[index].is_parallel |= conduct == Conduct::Slow && unfinished > 1;
         for (task, ends_at) in runs {
             match conduct {
                 Conduct::Frozen => self.tasks[task].was_abandoned = true,
@@ -200,6 +213,7 @@ impl<'a> RuleCheck<'a> {
                     let keeps_name = self.world.random.chance(1, 2);
                     return self.crash(index, keeps_name);
                 }
+                Conduct::ExitsAfterOne if ends_at > self.world.clock => return self.post(index, task, "task.progress"),
                 Conduct::ExitsAfterOne => {
                     self.answer(index, task, "event.acknowledged");
                     return self.crash(index, false);
@@ -240,7 +254,7 @@ impl<'a> RuleCheck<'a> {
                 (task.starts, task.attempt) = (task.starts + 1, delivery["attempt"].as_u64().unwrap());
                 eprintln!("{} ms: {} starts {number}: {task:?}", self.world.clock, worker.name);
                 assert!(task.starts == task.attempt && task.starts <= task.max_attempts && !task.is_done, "rule 2");
-                worker.first_task_at.get_or_insert(self.world.clock);
+                task.awaits_resend = false;
                 let ends_at = self.world.clock + self.world.random.pick(&[3000, 8000, 45_000]);
                 worker.running.push(RunningTask {
                     task: number,
@@ -269,7 +283,8 @@ impl<'a> RuleCheck<'a> {
             let [is_pending, is_dead] = [&pending, &dead].map(|ids| ids.contains(&number.to_string()));
             assert!(task.is_done || is_pending || is_dead, "rule 1: {number} is lost");
             assert!(!is_dead || task.starts == task.max_attempts, "{number} had attempts left");
-            assert!(!is_dead || !has_one_fault || (self.has_poison && number == POISON), "rule 3: {number} is dead");
+            let is_doomed = task.met_unknown_poison || (self.has_poison && number == POISON);
+            assert!(!is_dead || !has_one_fault || is_doomed, "rule 3: {number} is dead");
         }
         pending.len()
     }
@@ -291,7 +306,10 @@ impl<'a> RuleCheck<'a> {
         let before: Vec<_> = self.tasks.iter().map(|task| task.attempt).collect();
         self.receive();
         ready.retain(|number| self.tasks[*number].attempt == before[*number]);
+        ready.extend((0..self.tasks.len()).filter(|number| self.tasks[*number].awaits_resend));
         let total = *self.prefetch.iter().max().unwrap();
+        let oldest_suspect = ready.iter().filter(|number| self.tasks[**number].was_abandoned).min();
+        let mut reserved = None;
         for worker in self.workers.iter().filter(|worker| !FAULTS.contains(&worker.conduct)) {
             assert!(worker.running.len() <= total);
             assert!(self.prefetch.iter().enumerate().all(|(queue, limit)| self.held(worker, queue) <= *limit));
@@ -299,11 +317,14 @@ impl<'a> RuleCheck<'a> {
                 let task = &self.tasks[number];
                 let has_room =
                     worker.running.len() < total && self.held(worker, task.queue) < self.prefetch[task.queue];
-                assert!(
-                    !has_room || self.is_endangered(task, worker, now),
-                    "rule 4: {number} waits beside {}",
-                    worker.name
-                );
+                if has_room && !self.is_endangered(task, worker, now) {
+                    // One busy worker may be kept free of last attempts, so that an older suspect does not starve.
+                    let yields =
+                        task.attempt + 1 == task.max_attempts && oldest_suspect.is_some_and(|one| *one < number);
+                    let is_reserved =
+                        !worker.running.is_empty() && *reserved.get_or_insert(&worker.name) == &worker.name;
+                    assert!(yields && is_reserved, "rule 4: {number} waits beside {}", worker.name);
+                }
             }
         }
     }
@@ -311,16 +332,19 @@ impl<'a> RuleCheck<'a> {
     /// Returns whether rule 3 allows keeping a task from a worker that has room.
     fn is_endangered(&self, task: &ModelTask, worker: &ModelWorker, now: u64) -> bool {
         let is_last = task.attempt + 1 == task.max_attempts;
-        let mut abandoned = worker.running.iter().map(|run| &self.tasks[run.task]).filter(|other| other.was_abandoned);
+        let held = || worker.running.iter().map(|run| &self.tasks[run.task]);
+        let is_final = |other: &ModelTask| other.attempt == other.max_attempts;
         let may_meet_poison =
-            task.was_abandoned && abandoned.any(|other| is_last || other.attempt == other.max_attempts);
+            held().any(|other| (is_last && other.was_abandoned) || (task.was_abandoned && is_final(other)));
         let may_be_crash_loop = worker.restarts > 0 && worker.acks.is_empty() && (is_last || task.attempt > 0);
         let may_exit = match worker.acks[..] {
-            [] => worker.first_task_at.is_some_and(|first| now <= first + EXIT_MS),
+            _ if worker.is_parallel => false,
+            [] => !worker.running.is_empty(),
             [first] => now <= first + EXIT_MS,
             _ => false,
         };
-        let may_be_busy = self.prefetch[task.queue] == UNLIMITED && !worker.running.is_empty();
-        may_meet_poison || may_be_crash_loop || (is_last && (may_exit || may_be_busy))
+        let at_risk = held().filter(|other| other.was_abandoned || is_final(other)).count();
+        let is_full = self.prefetch[task.queue] == UNLIMITED && at_risk >= if may_exit { 4 } else { 32 };
+        may_meet_poison || may_be_crash_loop || (is_last && may_exit) || (is_full && (is_last || task.was_abandoned))
     }
 }

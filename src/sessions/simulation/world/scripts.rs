@@ -1,0 +1,261 @@
+//! Scripted fleets on one shared queue. Each test states the exact attempts that every worker receives.
+
+use std::ops::Range;
+
+use serde_json::{Value, json};
+
+use super::World;
+use super::fleet::event;
+use crate::limits::Limits;
+use crate::sessions::simulation::listener::Listener;
+
+struct FleetScript(World);
+
+impl FleetScript {
+    fn new(prefetch: Option<u32>) -> Self {
+        let mut world = World::new(1);
+        world.limits = Limits::default();
+        world.crash();
+        let options = json!({
+            "types": "task.submitted", "delivery_mode": "at_least_once", "distribution": "shared",
+            "prefetch": prefetch, "ack_timeout_ms": 600_000
+        });
+        assert_eq!(world.send("fleet", &[event("subscription.requested", "s", options)]), 202);
+        Self(world)
+    }
+
+    fn join(&mut self, name: &str) -> Listener {
+        self.0.open_stream(name)
+    }
+
+    /// Ends a stream, and waits for the reconnect time.
+    fn kill(&mut self, worker: &Listener) {
+        let _unseen = self.0.machine.disconnect(worker.at);
+        self.0.catch_up();
+        self.wait(6);
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        self.0.clock += seconds * 1000;
+        self.0.catch_up();
+    }
+
+    fn submit(&mut self, tasks: Range<u64>, max_attempts: u32) {
+        for number in tasks {
+            let mut task = event("task.submitted", &number.to_string(), json!({}));
+            task["delivery"] = json!({"retry": {"max_attempts": max_attempts, "backoff_ms": 0}});
+            assert_eq!(self.0.send("boss", &[task]), 202);
+        }
+    }
+
+    fn post(&mut self, kind: &str, tasks: Range<u64>, payload: &Value) {
+        for number in tasks {
+            let mut report = event(kind, "r", payload.clone());
+            report["causation_id"] = json!(number.to_string());
+            assert_eq!(self.0.send("fleet", &[report]), 202);
+        }
+    }
+
+    fn ack(&mut self, tasks: Range<u64>) {
+        self.post("event.acknowledged", tasks, &json!({}));
+    }
+
+    fn nack(&mut self, tasks: Range<u64>) {
+        self.post("event.rejected", tasks, &json!({}));
+    }
+
+    /// Checks that the worker has received exactly this attempt of these tasks since the last check.
+    #[track_caller]
+    fn expect(&mut self, worker: &mut Listener, tasks: Range<u64>, attempt: u64) {
+        let received = std::mem::take(&mut self.0.machine.socket(worker.at).unwrap().received);
+        let attempt_of = |data: &str| serde_json::from_str::<Value>(data).unwrap()["delivery"]["attempt"].as_u64();
+        let messages = worker.parse(&received).into_iter().filter(|message| message.kind == "task.submitted");
+        let seen: Vec<_> = messages.map(|task| (task.id.parse::<u64>().unwrap(), attempt_of(&task.data))).collect();
+        assert_eq!(seen, tasks.map(|task| (task, Some(attempt))).collect::<Vec<_>>());
+    }
+
+    #[track_caller]
+    fn expect_nothing(&mut self, worker: &mut Listener) {
+        self.expect(worker, 0..0, 0);
+    }
+}
+
+#[test]
+fn a_slow_one_task_worker_gets_only_one_last_attempt() {
+    let mut fleet = FleetScript::new(Some(4));
+    fleet.submit(0..8, 1);
+    for task in 0..8 {
+        let mut worker = fleet.join("worker");
+        fleet.wait(60);
+        fleet.ack(task..task + 1);
+        fleet.expect(&mut worker, task..task + 1, 1);
+        fleet.kill(&worker);
+    }
+}
+
+#[test]
+fn a_suspect_never_runs_beside_a_last_attempt() {
+    let mut fleet = FleetScript::new(Some(4));
+    let mut worker = fleet.join("worker");
+    fleet.submit(0..2, 3);
+    fleet.ack(0..1);
+    fleet.expect(&mut worker, 0..2, 1);
+    fleet.kill(&worker);
+    let mut next = fleet.join("next");
+    fleet.expect(&mut next, 1..2, 2);
+    fleet.submit(2..4, 3);
+    fleet.ack(2..4);
+    fleet.submit(4..8, 1);
+    fleet.wait(60);
+    fleet.expect(&mut next, 2..4, 1);
+    fleet.ack(1..2);
+    fleet.expect(&mut next, 4..8, 1);
+}
+
+#[test]
+fn a_flow_of_last_attempts_does_not_starve_a_suspect() {
+    let mut fleet = FleetScript::new(Some(2));
+    let mut busy = fleet.join("busy");
+    fleet.submit(0..2, 3);
+    fleet.ack(0..2);
+    fleet.submit(2..4, 1);
+    fleet.expect(&mut busy, 0..4, 1);
+    let mut crashing = fleet.join("crashing");
+    fleet.submit(4..5, 3);
+    fleet.expect(&mut crashing, 4..5, 1);
+    fleet.kill(&crashing);
+    fleet.submit(5..9, 1);
+    fleet.ack(2..4);
+    fleet.expect(&mut busy, 4..5, 2);
+}
+
+#[test]
+fn tasks_that_a_restarted_pod_may_not_take_go_to_idle_workers() {
+    let mut fleet = FleetScript::new(Some(8));
+    let mut pod = fleet.join("pod");
+    fleet.submit(0..8, 2);
+    fleet.expect(&mut pod, 0..8, 1);
+    let mut idle = fleet.join("idle");
+    let mut pod = fleet.join("pod");
+    fleet.expect(&mut pod, 0..1, 2);
+    fleet.expect(&mut idle, 1..2, 2);
+}
+
+#[test]
+fn a_pod_that_restarts_twice_hands_over_the_last_attempt() {
+    let mut fleet = FleetScript::new(Some(1));
+    let mut pod = fleet.join("pod");
+    fleet.submit(0..1, 3);
+    fleet.expect(&mut pod, 0..1, 1);
+    let mut idle = fleet.join("idle");
+    let mut pod = fleet.join("pod");
+    fleet.expect(&mut pod, 0..1, 2);
+    let mut pod = fleet.join("pod");
+    fleet.expect_nothing(&mut pod);
+    fleet.expect(&mut idle, 0..1, 3);
+}
+
+#[test]
+fn progress_on_an_earlier_attempt_shows_that_a_reconnect_was_no_crash() {
+    let mut fleet = FleetScript::new(Some(1));
+    let mut worker = fleet.join("worker");
+    fleet.submit(0..1, 3);
+    fleet.expect(&mut worker, 0..1, 1);
+    let mut idle = fleet.join("idle");
+    for attempt in 2..=3 {
+        let mut worker = fleet.join("worker");
+        fleet.expect(&mut worker, 0..1, attempt);
+        fleet.post("task.progress", 0..1, &json!({"worker_id": "worker", "attempt": 1}));
+    }
+    fleet.expect_nothing(&mut idle);
+}
+
+#[test]
+fn one_bad_task_delays_its_last_attempt_only_briefly() {
+    let mut fleet = FleetScript::new(Some(1));
+    let mut busy = fleet.join("busy");
+    fleet.submit(0..2, 6);
+    fleet.expect(&mut busy, 0..1, 1);
+    let mut idle = fleet.join("idle");
+    for attempt in 1..6 {
+        fleet.expect(&mut idle, 1..2, attempt);
+        fleet.nack(1..2);
+    }
+    fleet.expect_nothing(&mut idle);
+    fleet.wait(11);
+    fleet.expect(&mut idle, 1..2, 6);
+}
+
+#[test]
+fn last_attempts_run_in_parallel_without_prefetch() {
+    let mut fleet = FleetScript::new(None);
+    let mut worker = fleet.join("worker");
+    fleet.submit(0..40, 1);
+    fleet.ack(0..1);
+    fleet.wait(4);
+    fleet.expect(&mut worker, 0..33, 1);
+}
+
+#[test]
+fn progress_on_two_tasks_ends_the_probation() {
+    let mut fleet = FleetScript::new(Some(8));
+    let mut worker = fleet.join("worker");
+    fleet.submit(0..2, 3);
+    fleet.submit(2..8, 1);
+    fleet.post("task.progress", 0..1, &json!({}));
+    fleet.expect(&mut worker, 0..2, 1);
+    fleet.post("task.progress", 1..2, &json!({}));
+    fleet.expect(&mut worker, 2..8, 1);
+}
+
+#[test]
+fn two_crashes_without_prefetch_leave_most_tasks_an_attempt_to_spare() {
+    let mut fleet = FleetScript::new(None);
+    fleet.submit(0..30, 3);
+    for (tasks, attempt) in [(0..30, 1), (0..4, 2)] {
+        let mut worker = fleet.join("worker");
+        fleet.expect(&mut worker, tasks, attempt);
+        fleet.kill(&worker);
+    }
+    let mut worker = fleet.join("worker");
+    fleet.expect(&mut worker, 0..1, 3);
+    fleet.ack(0..1);
+    fleet.wait(4);
+    fleet.expect(&mut worker, 4..30, 2);
+    fleet.ack(4..30);
+    fleet.expect(&mut worker, 1..2, 3);
+}
+
+#[test]
+fn a_rejecting_worker_leaves_last_attempts_to_a_healthy_workers_replacement() {
+    let mut fleet = FleetScript::new(Some(1));
+    let mut good = fleet.join("good");
+    fleet.submit(0..2, 2);
+    fleet.ack(0..1);
+    fleet.expect(&mut good, 0..2, 1);
+    let mut bad = fleet.join("bad");
+    fleet.submit(2..8, 2);
+    fleet.nack(2..8);
+    fleet.expect(&mut bad, 2..8, 1);
+    fleet.post("session.heartbeat", 0..1, &json!({"worker_id": "good", "draining": true}));
+    fleet.ack(1..2);
+    fleet.kill(&good);
+    fleet.expect_nothing(&mut bad);
+    let mut next = fleet.join("next");
+    fleet.expect(&mut next, 2..3, 2);
+}
+
+#[test]
+fn tasks_that_wait_behind_a_frozen_workers_first_use_no_attempt() {
+    let mut fleet = FleetScript::new(Some(8));
+    let mut frozen = fleet.join("frozen");
+    fleet.submit(0..8, 1);
+    fleet.wait(590);
+    let mut healthy = fleet.join("healthy");
+    fleet.wait(11);
+    fleet.ack(1..2);
+    fleet.wait(4);
+    fleet.expect(&mut frozen, 0..1, 1);
+    fleet.expect(&mut healthy, 1..8, 1);
+    assert_eq!(fleet.0.store.rows("dead_letter"), 1);
+}
