@@ -170,8 +170,8 @@ impl DataDirectory {
         fs::metadata(self.path.join(name)).map_or(0, |file| file.len())
     }
 
-    /// Writes a file through to the disk. Closing the file releases this process's POSIX locks on it, so it must not be a
-    /// database or its `-shm` file.
+    /// Writes a file through to the disk. Closing the file releases this process's POSIX locks on it, so it must not be
+    /// a database or its `-shm` file.
     pub(super) fn sync_file(&self, name: &str) -> Result<(), StoreError> {
         #[cfg(any(test, fuzzing))]
         if self.path == Path::new(PLACEHOLDER) {

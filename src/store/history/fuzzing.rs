@@ -25,7 +25,7 @@ use super::{
 
 const LIMITS: RetentionLimits = RetentionLimits { bytes: 1 << 30, age: Duration::from_millis(640) };
 const SESSIONS: [&str; 3] = ["s0", "s1", "s2"];
-const TABLES: [&str; 11] = [
+const TABLES: [&str; 12] = [
     "state",
     "segment",
     "session",
@@ -34,6 +34,7 @@ const TABLES: [&str; 11] = [
     "chunk",
     "chunk_content",
     "name",
+    "name_order",
     "zone",
     "label",
     "erasure",
