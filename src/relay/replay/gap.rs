@@ -33,15 +33,11 @@ pub(super) fn at_position(
     let all = EventSelection { filter: &Filter::everything(), ..selection.clone() };
     let mut next = None;
     store.by_position(name, KeyRange::After(Some(Key::new(Some(seen), 0))), &all, &mut |item| {
-        next = Some(item.key());
+        next = item.key().placement();
         matches!(item, KeyedItem::Skipped(..))
     })?;
     // The session may have begun after the subscription.
-    let Some(position) = next.and_then(Key::placement).or(marks.lowest_admitted()) else { return Ok(true) };
-    // If the lowest known position came late, higher ones may have come before it and been forgotten.
-    let is_late = marks.lowest_admitted() == Some(position)
-        && next.zip(facts).is_some_and(|(next, facts)| next.arrival() > facts.known_since);
-    Ok(position != seen && (is_late || !position.follows(seen)))
+    Ok(next.or(marks.lowest_admitted()).is_none_or(|next| next != seen && !next.follows(seen)))
 }
 
 pub(super) fn loss_stamp(facts: &SessionFacts) -> u64 {

@@ -173,8 +173,8 @@ impl SessionOwner {
         let desk = &mut self.desk;
         if matches!(action, ControlAction::Open(_) | ControlAction::Capabilities | ControlAction::Subscribe) {
             // Every producer posts `session.opened`, which must not change what other clients' streams receive.
-            let is_watched = desk.book.get(of).is_some_and(|session| !session.viewers.is_empty());
-            if !(is_watched && matches!(action, ControlAction::Open(_))) {
+            let is_used = desk.book.get(of).is_some_and(|one| !one.viewers.is_empty() || !one.subscriptions.is_empty());
+            if !(is_used && matches!(action, ControlAction::Open(_))) {
                 lives::set_version(desk, at, of, event.version());
             }
         }

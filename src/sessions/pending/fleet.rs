@@ -121,7 +121,8 @@ impl Deliveries {
         if why == Departure::Failure && !(worker.leases.is_empty() && worker.failed_tasks.is_empty()) {
             self.fleet.crashes = worker.crashes.saturating_add(1);
         }
-        if worker.health() == WorkerHealth::Healthy && worker.last_active.is_some() {
+        let is_healthy = |worker: &QueueWorker| worker.health() == WorkerHealth::Healthy;
+        if is_healthy(worker) && worker.last_active.is_some() && !self.fleet.workers.values().all(is_healthy) {
             self.fleet.replacement_due = Some(now.after(REPLACEMENT_TIME));
         }
     }
@@ -155,7 +156,7 @@ impl Deliveries {
         if resumed.is_none() {
             let was_busy = u8::from(!worker.leases.is_empty());
             (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(was_busy), Some(now));
-            worker.probation_ends = None;
+            (worker.probation_ends, worker.first_reported) = (None, None);
         }
         let mut lost = Vec::new();
         for (_, key) in self.held_by(id) {

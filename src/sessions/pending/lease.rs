@@ -190,12 +190,12 @@ impl Deliveries {
     /// Records what progress proves: that a worker runs two tasks, or has not restarted since an earlier attempt.
     fn note_progress(&mut self, id: WorkerId, key: PendingKey, attempt: Option<u32>, now: Now) {
         self.note_life(id, now);
-        let is_running = |entry: &&Pending| entry.is_started && entry.lease == QueueLease::Held;
-        let is_parallel = self.held_by(id).iter().filter_map(|(_, key)| self.get(*key)).filter(is_running).count() > 1;
-        let has_survived = attempt.is_some() && attempt < self.get(key).map(Pending::attempts);
+        let Some((is_started, attempts)) = self.get(key).map(|one| (one.is_started, one.attempts())) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
-        worker.probation_ends = is_parallel.then_some(AT_ONCE).or(worker.probation_ends);
-        worker.crashes = if has_survived { 0 } else { worker.crashes };
+        if is_started && *worker.first_reported.get_or_insert(key.sequence) != key.sequence {
+            worker.probation_ends = Some(AT_ONCE);
+        }
+        worker.crashes = if attempt.is_some_and(|attempt| attempt < attempts) { 0 } else { worker.crashes };
     }
 
     /// Gives an attempt its whole ack timeout again. Returns false if it has already failed or was not sent.

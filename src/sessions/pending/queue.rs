@@ -180,17 +180,20 @@ impl Deliveries {
         now: Now,
     ) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
         let (queues, now, unknown) = (&self.queues.by_subscription, Deadline(now.0), QueueWorker::default());
-        let total = queues.values().filter(|one| one.options.is_shared).map(|one| one.options.prefetch).max();
+        let total =
+            queues.values().filter(|one| one.options.is_shared).map(|one| one.options.prefetch).fold(0, usize::max);
         let best = LazyCell::new(|| self.best_health(connected));
         let open = queues.iter().filter(|(_, one)| !one.is_stopped && one.in_flight.len() < one.options.max_in_flight);
         let lanes = open.flat_map(|(number, queue)| queue.ready.iter().map(|lane| (*number, queue.options, lane)));
         let record = |id| self.fleet.workers.get(&id).unwrap_or(&unknown);
         // A steady flow of last attempts would starve a suspect, so one worker takes none that is newer.
         let suspects = lanes.clone().filter(|(_, _, (lane, _))| lane.risk.is_suspect);
-        let reserved = suspects.filter_map(|(_, _, (_, ready))| ready.first()).min().and_then(|oldest| {
+        let reservations = suspects.filter_map(|(subscription, options, (_, ready))| {
+            let has_room = |id: &WorkerId| record(*id).has_credit(subscription, options.prefetch, total);
             let load = |id: &WorkerId| (record(*id).health(), record(*id).count(|_, held| held.is_last));
-            Some((live.clone().min_by_key(load)?, *oldest))
+            Some((*ready.first()?, live.clone().filter(has_room).min_by_key(load)?))
         });
+        let reserved = reservations.min();
         let heads = lanes.filter_map(|(subscription, options, (&QueueLane { risk, holder }, ready))| {
             let key = PendingKey { sequence: *ready.first().filter(|first| self.is_stored(**first))?, subscription };
             if !options.is_shared {
@@ -198,19 +201,22 @@ impl Deliveries {
             }
             holder.is_none_or(|holder| live.clone().any(|id| id == holder)).then_some(())?;
             let previous = self.get(key)?.worker;
-            let reserved = reserved.filter(|(_, oldest)| risk.is_last && *oldest < key.sequence).map(|(id, _)| id);
+            let reserved = reserved.filter(|(oldest, _)| risk.is_last && *oldest < key.sequence).map(|(_, id)| id);
             let offers = live.clone().filter_map(|id| {
                 let (worker, is_handover) = (record(id), holder != Some(id));
-                worker.has_credit(subscription, options.prefetch, total?).then_some(())?;
+                worker.has_credit(subscription, options.prefetch, total).then_some(())?;
                 (reserved != Some(id) || worker.held.is_empty()).then_some(())?;
                 let is_worse = worker.health() != WorkerHealth::Healthy && Some(worker.health()) != *best;
                 let is_failing = risk.is_last && worker.health() == WorkerHealth::FailedRepeatedly;
                 let awaited = self.fleet.replacement_due.filter(|_| is_failing).unwrap_or(now);
                 let from = if is_worse { worker.penalty_ends(risk)? } else { awaited }.max(now);
-                let from = from.max(worker.danger_ends(risk, options.prefetch == usize::MAX && is_handover)?);
+                let from = from.max(worker.danger_ends(risk, options.prefetch, is_handover)?);
                 let is_avoided = previous == Some(id) || (is_worse && (risk.is_retry || risk.is_last));
+                // Suspects stay together, which leaves the other workers free for last attempts.
+                let is_packed = risk.is_suspect && options.prefetch < usize::MAX;
+                let spreads = is_packed && worker.count(|_, held| held.is_suspect) == 0;
                 // The earliest offer wins. Ties go to the holder, and then to the least loaded and longest idle.
-                Some((from, is_handover, is_avoided, worker.leases.len(), worker.last_order, id))
+                Some((from, is_handover, is_avoided, spreads, worker.leases.len(), worker.last_order, id))
             });
             offers.min().map(|(from, .., id)| (from, holder.is_none(), key, Some(id)))
         });

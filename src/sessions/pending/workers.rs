@@ -9,8 +9,6 @@ use crate::base::time::{Deadline, Now};
 
 /// How long a worker stays on probation after its first answer, in case it does one task and exits.
 pub(super) const EXIT_TIME: Duration = Duration::from_secs(3);
-/// How long one or two failures keep a last retry from a worker.
-const DOUBT_TIME: Duration = Duration::from_secs(10);
 /// Without `prefetch`, the most suspects and last attempts that a worker holds during its probation, and after it.
 const AT_RISK_MAX: (usize, usize) = (4, 32);
 /// From this many failures in a row, a worker pauses for a second. Each further failure doubles the pause.
@@ -55,6 +53,8 @@ pub(super) struct QueueWorker {
     pub(super) last_active: Option<Now>,
     /// From when it is known to start more than one task. `None` until it answers one or reports progress on two.
     pub(super) probation_ends: Option<Deadline>,
+    /// The sequence of the first task that it reported progress on.
+    pub(super) first_reported: Option<u64>,
     /// The event id and attempt of the first task that timed out since it last showed life.
     pub(super) missed: Option<(Box<str>, u32)>,
     pub(super) has_missed_several: bool,
@@ -95,25 +95,25 @@ impl QueueWorker {
 
     /// Returns until when it leaves an attempt to healthier workers, or `None` if it does so until it recovers.
     pub(super) fn penalty_ends(&self, risk: AttemptRisk) -> Option<Deadline> {
-        let pause = match (self.streak().checked_sub(FAILURES_BEFORE_PAUSE), risk.is_retry, risk.is_last) {
-            _ if self.missed.is_some() => return None,
-            (Some(_), true, true) => return None,
-            (None, true, true) => DOUBT_TIME,
-            (None, ..) | (_, false, false) => return Some(AT_ONCE),
-            (Some(doublings), ..) => Duration::from_secs(1 << doublings.min(PAUSE_DOUBLINGS_MAX)),
-        };
-        Some(self.failed_at?.after(pause))
+        match self.streak().checked_sub(FAILURES_BEFORE_PAUSE).filter(|_| risk.is_retry || risk.is_last) {
+            _ if self.missed.is_some() || (risk.is_retry && risk.is_last) => None,
+            Some(excess) => Some(self.failed_at?.after(Duration::from_secs(1 << excess.min(PAUSE_DOUBLINGS_MAX)))),
+            None => Some(AT_ONCE),
+        }
     }
 
     /// Returns when it can take an attempt without endangering a task, or `None` if it must answer first.
-    pub(super) fn danger_ends(&self, risk: AttemptRisk, is_unlimited: bool) -> Option<Deadline> {
+    pub(super) fn danger_ends(&self, risk: AttemptRisk, prefetch: usize, is_handover: bool) -> Option<Deadline> {
         let conflicts = self.count(|_, held| (risk.is_suspect && held.is_last) || (risk.is_last && held.is_suspect));
-        let is_capped = is_unlimited && (risk.is_last || risk.is_suspect);
+        let is_capped = prefetch == usize::MAX && is_handover && (risk.is_last || risk.is_suspect);
         let at_risk = self.count(|_, held| is_capped && (held.is_last || held.is_suspect));
         // A client without a name may not know that it should answer every task.
         let is_frozen = self.has_missed_several && self.is_named;
         (conflicts == 0 && at_risk < AT_RISK_MAX.1 && !(risk.is_last && is_frozen)).then_some(())?;
         let is_first = self.held.is_empty() && self.probation_ends.is_none();
-        if (risk.is_last && !is_first) || at_risk >= AT_RISK_MAX.0 { self.probation_ends } else { Some(AT_ONCE) }
+        // Long tasks with one attempt would otherwise run one at a time, although the worker has asked for several.
+        let is_trusted = !risk.is_retry && self.first_reported.is_some() && (2..usize::MAX).contains(&prefetch);
+        let is_withheld = risk.is_last && !is_first && !is_trusted;
+        if is_withheld || at_risk >= AT_RISK_MAX.0 { self.probation_ends } else { Some(AT_ONCE) }
     }
 }

@@ -43,6 +43,8 @@ struct ModelTask {
     was_abandoned: bool,
     /// Its last attempt ran beside the poison task's first, when nothing marked that task as dangerous.
     met_unknown_poison: bool,
+    /// Its only attempt went to a worker that runs one task, but reports progress and has a larger `prefetch`.
+    met_false_prefetch: bool,
     /// Its worker has restarted under the same name, and it has not been sent since.
     awaits_resend: bool,
 }
@@ -62,7 +64,15 @@ struct ModelWorker {
     acks: Vec<u64>,
     /// This process has reported progress on two tasks at once.
     is_parallel: bool,
+    has_reported: bool,
     restarts: usize,
+}
+
+impl ModelWorker {
+    /// Returns whether the relay takes the queue's `prefetch` as proof that this worker can start the task.
+    fn is_trusted(&self, task: &ModelTask, prefetch: &[usize]) -> bool {
+        self.has_reported && task.max_attempts == 1 && (2..UNLIMITED).contains(&prefetch[task.queue])
+    }
 }
 
 struct RuleCheck<'a> {
@@ -128,6 +138,7 @@ impl<'a> RuleCheck<'a> {
                 running: Vec::new(),
                 acks: Vec::new(),
                 is_parallel: false,
+                has_reported: false,
                 restarts: 0,
             }
         };
@@ -183,10 +194,12 @@ impl<'a> RuleCheck<'a> {
             let task = &mut self.tasks[number];
             task.was_abandoned = true;
             task.met_unknown_poison = is_first_poisoning && task.attempt == task.max_attempts;
+            task.met_false_prefetch =
+                worker.conduct == Conduct::ExitsAfterOne && worker.is_trusted(task, &self.prefetch);
             task.awaits_resend = keeps_name && task.attempt < task.max_attempts;
         }
         worker.acks.clear();
-        worker.is_parallel = false;
+        (worker.is_parallel, worker.has_reported) = (false, false);
         worker.restarts += 1;
         if !keeps_name {
             worker.name = format!("{:?}{index}-{}", worker.conduct, worker.restarts);
@@ -204,6 +217,7 @@ impl<'a> RuleCheck<'a> {
         let is_poisoned = self.has_poison && runs.iter().any(|(task, _)| *task == POISON);
         let unfinished = runs.iter().filter(|(_, ends_at)| *ends_at > self.world.clock).count();
         self.workers[index].is_parallel |= conduct == Conduct::Slow && unfinished > 1;
+        self.workers[index].has_reported |= conduct == Conduct::Slow && unfinished > 0;
         for (task, ends_at) in runs {
             match conduct {
                 Conduct::Frozen => self.tasks[task].was_abandoned = true,
@@ -213,7 +227,10 @@ impl<'a> RuleCheck<'a> {
                     let keeps_name = self.world.random.chance(1, 2);
                     return self.crash(index, keeps_name);
                 }
-                Conduct::ExitsAfterOne if ends_at > self.world.clock => return self.post(index, task, "task.progress"),
+                Conduct::ExitsAfterOne if ends_at > self.world.clock => {
+                    self.workers[index].has_reported = true;
+                    return self.post(index, task, "task.progress");
+                }
                 Conduct::ExitsAfterOne => {
                     self.answer(index, task, "event.acknowledged");
                     return self.crash(index, false);
@@ -283,7 +300,7 @@ impl<'a> RuleCheck<'a> {
             let [is_pending, is_dead] = [&pending, &dead].map(|ids| ids.contains(&number.to_string()));
             assert!(task.is_done || is_pending || is_dead, "rule 1: {number} is lost");
             assert!(!is_dead || task.starts == task.max_attempts, "{number} had attempts left");
-            let is_doomed = task.met_unknown_poison || (self.has_poison && number == POISON);
+            let is_doomed = task.met_unknown_poison || task.met_false_prefetch || (self.has_poison && number == POISON);
             assert!(!is_dead || !has_one_fault || is_doomed, "rule 3: {number} is dead");
         }
         pending.len()
@@ -308,15 +325,16 @@ impl<'a> RuleCheck<'a> {
         ready.retain(|number| self.tasks[*number].attempt == before[*number]);
         ready.extend((0..self.tasks.len()).filter(|number| self.tasks[*number].awaits_resend));
         let total = *self.prefetch.iter().max().unwrap();
-        let oldest_suspect = ready.iter().filter(|number| self.tasks[**number].was_abandoned).min();
         let mut reserved = None;
         for worker in self.workers.iter().filter(|worker| !FAULTS.contains(&worker.conduct)) {
             assert!(worker.running.len() <= total);
             assert!(self.prefetch.iter().enumerate().all(|(queue, limit)| self.held(worker, queue) <= *limit));
+            let fits = |task: &ModelTask| self.held(worker, task.queue) < self.prefetch[task.queue];
+            let suspects = ready.iter().filter(|number| self.tasks[**number].was_abandoned);
+            let oldest_suspect = suspects.filter(|number| fits(&self.tasks[**number])).min();
             for &number in &ready {
                 let task = &self.tasks[number];
-                let has_room =
-                    worker.running.len() < total && self.held(worker, task.queue) < self.prefetch[task.queue];
+                let has_room = worker.running.len() < total && fits(task);
                 if has_room && !self.is_endangered(task, worker, now) {
                     // One busy worker may be kept free of last attempts, so that an older suspect does not starve.
                     let yields =
@@ -338,7 +356,7 @@ impl<'a> RuleCheck<'a> {
             held().any(|other| (is_last && other.was_abandoned) || (task.was_abandoned && is_final(other)));
         let may_be_crash_loop = worker.restarts > 0 && worker.acks.is_empty() && (is_last || task.attempt > 0);
         let may_exit = match worker.acks[..] {
-            _ if worker.is_parallel => false,
+            _ if worker.is_parallel || worker.is_trusted(task, &self.prefetch) => false,
             [] => !worker.running.is_empty(),
             [first] => now <= first + EXIT_MS,
             _ => false,

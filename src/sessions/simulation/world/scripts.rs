@@ -171,7 +171,7 @@ fn progress_on_an_earlier_attempt_shows_that_a_reconnect_was_no_crash() {
 }
 
 #[test]
-fn one_bad_task_delays_its_last_attempt_only_briefly() {
+fn a_worker_that_rejected_a_task_gets_its_last_attempt_only_after_a_success() {
     let mut fleet = FleetScript::new(Some(1));
     let mut busy = fleet.join("busy");
     fleet.submit(0..2, 6);
@@ -181,8 +181,10 @@ fn one_bad_task_delays_its_last_attempt_only_briefly() {
         fleet.expect(&mut idle, 1..2, attempt);
         fleet.nack(1..2);
     }
-    fleet.expect_nothing(&mut idle);
-    fleet.wait(11);
+    fleet.wait(300);
+    fleet.submit(2..3, 6);
+    fleet.expect(&mut idle, 2..3, 1);
+    fleet.ack(2..3);
     fleet.expect(&mut idle, 1..2, 6);
 }
 
@@ -198,7 +200,7 @@ fn last_attempts_run_in_parallel_without_prefetch() {
 
 #[test]
 fn progress_on_two_tasks_ends_the_probation() {
-    let mut fleet = FleetScript::new(Some(8));
+    let mut fleet = FleetScript::new(None);
     let mut worker = fleet.join("worker");
     fleet.submit(0..2, 3);
     fleet.submit(2..8, 1);
@@ -206,6 +208,42 @@ fn progress_on_two_tasks_ends_the_probation() {
     fleet.expect(&mut worker, 0..2, 1);
     fleet.post("task.progress", 1..2, &json!({}));
     fleet.expect(&mut worker, 2..8, 1);
+}
+
+#[test]
+fn long_tasks_with_one_attempt_fill_the_prefetch_after_the_first_progress() {
+    let mut fleet = FleetScript::new(Some(8));
+    let mut worker = fleet.join("worker");
+    fleet.submit(0..9, 1);
+    fleet.post("task.progress", 0..1, &json!({}));
+    fleet.expect(&mut worker, 0..8, 1);
+}
+
+#[test]
+fn the_tasks_of_a_killed_worker_leave_another_free_for_last_attempts() {
+    let mut fleet = FleetScript::new(Some(8));
+    let killed = fleet.join("killed");
+    fleet.submit(0..3, 3);
+    let [mut first, mut second] = ["first", "second"].map(|name| fleet.join(name));
+    fleet.kill(&killed);
+    fleet.submit(3..4, 1);
+    fleet.expect(&mut first, 0..3, 2);
+    fleet.expect(&mut second, 3..4, 1);
+}
+
+#[test]
+fn a_lone_worker_does_not_wait_for_its_own_replacement() {
+    let mut fleet = FleetScript::new(Some(1));
+    let old = fleet.join("old");
+    fleet.submit(0..1, 1);
+    fleet.ack(0..1);
+    let mut new = fleet.join("new");
+    fleet.kill(&old);
+    fleet.submit(1..5, 1);
+    fleet.nack(1..2);
+    fleet.wait(4);
+    fleet.nack(2..4);
+    fleet.expect(&mut new, 1..5, 1);
 }
 
 #[test]
