@@ -67,7 +67,7 @@ impl ReadProgress {
     }
 
     /// Returns the session that is being read, if the client has asked for it by name.
-    #[cfg(feature = "cluster")]
+    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the NATS store asks"))]
     pub(crate) fn requested_session(&self) -> Option<&Arc<str>> {
         match &self.phase {
             ReplayPhase::Positions { asked, .. } => asked.front().map(|first| &first.session),

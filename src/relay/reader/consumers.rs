@@ -454,7 +454,7 @@ impl Consumers {
         }
     }
 
-    /// Resolves a subscription's pending gap check, if any, with the session's first event that has a position (§3).
+    /// Resolves a subscription's pending gap check, if any, before the delivery of a session's event (§3).
     pub fn resolve_gap_check(
         &mut self,
         out: &mut dyn Outbox,
@@ -463,20 +463,24 @@ impl Consumers {
         position: Option<Position>,
         note: SessionNote,
     ) {
-        let (Some(session), Some(position)) = (session, position) else { return };
-        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let Some(gap) = subscription.take_gap_check(session) else { return };
+        let (Some(session), Some(subscription)) = (session, self.subscriptions.get_mut(sub)) else { return };
+        let earliest = match (subscription.gap_check(session), position) {
+            (None, _) | (Some(PendingGap::After(_)), None) => return,
+            (Some(PendingGap::Before(earliest)), _) => Some(earliest),
+            (Some(PendingGap::After(asked)), Some(position)) => {
+                let first = note.lowest.unwrap_or(position);
+                (first > asked && !first.follows(asked)).then_some(note.earliest.unwrap_or(position))
+            }
+        };
+        subscription.take_gap_check(session);
         if subscription.pending_gap_checks() == 0 {
             // The subscription can become a member again at the next drain.
             out.notify_drained(subscription.conn());
             self.release_resume(sub);
         }
         self.shared.counts.judgements.fetch_sub(1, Ordering::Relaxed);
-        let first = note.lowest.unwrap_or(position);
-        match gap {
-            PendingGap::After(asked) if first <= asked || first.follows(asked) => {}
-            PendingGap::After(_) => self.announce_exhausted(out, sub, session, note.earliest.unwrap_or(position)),
-            PendingGap::Before(earliest) => self.announce_exhausted(out, sub, session, earliest),
+        if let Some(earliest) = earliest {
+            self.announce_exhausted(out, sub, session, earliest);
         }
     }
 

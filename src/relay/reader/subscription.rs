@@ -648,6 +648,10 @@ impl Subscription {
         self.gap_checks.as_ref().map_or(0, |gap_checks| gap_checks.len())
     }
 
+    pub(super) fn gap_check(&self, session: &str) -> Option<PendingGap> {
+        self.gap_checks.as_ref()?.get(session).copied()
+    }
+
     pub fn take_gap_check(&mut self, session: &str) -> Option<PendingGap> {
         let gap_checks = self.gap_checks.as_mut()?;
         let asked = gap_checks.remove(session)?;

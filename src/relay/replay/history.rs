@@ -150,7 +150,10 @@ impl HistoryReading<'_, '_> {
     /// Continues a page of one session's events. Returns whether it is finished.
     fn events(&mut self, listing: &mut EventListing) -> StoreResult<bool> {
         let (store, selection, name) = (self.store, self.selection, Arc::clone(&listing.session));
-        let need = if self.limit == 0 { SessionNeed::HighestPosition } else { SessionNeed::Events(None) };
+        // Only a store that has the whole session knows which agent began it, and so who else may know of it.
+        let needs_only_position =
+            self.limit == 0 && store.session(&name)?.is_none_or(|facts| self.is_revealed(listing, &facts.marks));
+        let need = if needs_only_position { SessionNeed::HighestPosition } else { SessionNeed::Events(None) };
         let Some(marks) = store.open(&name, need)?.map(|facts| facts.marks) else { return Ok(true) };
         if self.limit > 0 {
             let is_at_start = store.by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
@@ -182,11 +185,16 @@ impl HistoryReading<'_, '_> {
         Ok(true)
     }
 
+    /// Returns whether the client's grants name the session or the agent that began it.
+    fn is_revealed(&self, listing: &EventListing, marks: &Marks) -> bool {
+        may_know(self.selection.filter, &listing.session, marks.agent())
+            || listing.publish.as_ref().is_some_and(|grants| reveals(grants, &listing.session, marks.agent()))
+    }
+
     /// Returns whether the client may know that a session exists, although no event of it is in the page.
     fn may_describe(&mut self, listing: &EventListing, marks: &Marks) -> StoreResult<bool> {
         let (filter, publish) = (self.selection.filter, listing.publish.as_ref());
-        let mut is_allowed = may_know(filter, &listing.session, marks.agent())
-            || publish.is_some_and(|grants| reveals(grants, &listing.session, marks.agent()));
+        let mut is_allowed = self.is_revealed(listing, marks);
         if !is_allowed {
             let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*self.selection };
             self.store.by_position(&listing.session, KeyRange::Before(None), &all, &mut |item| {

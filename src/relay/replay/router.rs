@@ -95,7 +95,9 @@ impl PageRouter<'_> {
 
     /// Returns whether a buffer has an event at or below `from`, and no earlier event can sort after that one.
     fn reaches(self, buffer: &SessionBuffer, from: Position) -> bool {
-        buffer.earliest().is_some_and(|earliest| earliest <= from) && buffer.first_arrival() > self.archive_disorder
+        // Without a buffered position, the earliest is the one to come, which says nothing about the archive.
+        let lowest = buffer.earliest().filter(|earliest| Some(*earliest) <= buffer.marks().highest_admitted());
+        lowest.is_some_and(|lowest| lowest <= from) && buffer.first_arrival() > self.archive_disorder
     }
 
     fn describe(self, name: &str, state: CacheState) -> Option<CachedSession> {

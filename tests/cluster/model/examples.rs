@@ -88,6 +88,18 @@ fn an_event_without_a_position_is_replayed_after_the_events_before_it_have_expir
 }
 
 #[test]
+fn a_cache_that_has_only_seen_a_late_event_does_not_hide_higher_positions() {
+    for mut deployment in durable(&[]) {
+        let mut sent = numbered("s", 2..5);
+        deployment.relay.publish(&sent);
+        deployment.restart(&[("AEP_BUFFER", 1)]);
+        sent.push(unplaced("attention.routed", "s").build());
+        deployment.relay.publish(&[event("s", 1).build(), sent[3].clone()]);
+        assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent[1..], "{:?}", deployment.store);
+    }
+}
+
+#[test]
 fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
     for deployment in Store::ALL.into_iter().filter_map(|store| Deployment::start(store, &[("AEP_BUFFER", 16)])) {
         let relay = &deployment.relay;

@@ -19,7 +19,17 @@ use store::{Deployment, Store};
 
 #[test]
 fn every_store_answers_like_the_model() {
-    let operations = script::generate(setting("MODEL_SEED", 1), setting("MODEL_ROUNDS", 8));
+    compare_stores(setting("MODEL_SEED", 1));
+}
+
+/// Seed 8 holds a notice back until an event without `seq`. In seed 13, the cache lacks a session's first agent.
+#[test]
+fn scoped_tokens_get_the_same_answers_in_rare_cases() {
+    [8, 13].into_iter().for_each(compare_stores);
+}
+
+fn compare_stores(seed: u64) {
+    let operations = script::generate(seed, setting("MODEL_ROUNDS", 8));
     let chosen = std::env::var("MODEL_STORE").ok();
     let mut stores = Store::ALL.to_vec();
     stores.retain(|store| chosen.as_ref().is_none_or(|name| format!("{store:?}").eq_ignore_ascii_case(name)));

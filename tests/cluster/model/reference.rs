@@ -171,9 +171,10 @@ impl Model {
     /// Returns whether a resume gets `replay-exhausted`. `gets_events` says whether it gets an event of the session.
     pub fn exhausted(&self, token: Token, session: &str, from: Position, gets_events: bool) -> Notice {
         let lowest = self.ever(session).filter_map(|record| record.event.position).min();
-        // If the consumer's own position arrived after the forgotten events, the relay cannot suspect their loss.
+        // If the consumer's position or the next arrived after the forgotten events, nothing suggests their loss.
         let is_known = |record: &Record| Some(record.arrival) >= self.forgotten();
-        let knows_position = self.ever(session).any(|record| is_known(record) && record.event.position == Some(from));
+        let is_adjacent = |record: &Record| [Some(from), Some((from.0, from.1 + 1))].contains(&record.event.position);
+        let knows_position = self.ever(session).any(|record| is_known(record) && is_adjacent(record));
         let is_noticeable = |record: &Record| record.is_lost && (is_known(record) || !knows_position);
         let has_missed = lowest > Some((from.0, from.1 + 1))
             || self.ever(session).any(|record| is_noticeable(record) && record.is_after(from));
