@@ -148,3 +148,21 @@ fn purging_one_session_leaves_another_that_skips_positions_readable() {
     assert_eq!(replay(&relay, "all"), kept);
     assert_eq!(CursorStream::resume(&relay, "{}", "start").replay(), replayed(&[], &kept));
 }
+
+#[test]
+fn a_lost_record_is_counted_once_and_costs_other_sessions_no_extra_read() {
+    for lost in [1, 2] {
+        let Some(nats) = lossy_nats() else { return };
+        let (relay, sent) = (relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..3));
+        let publish_others = |seq| (0..50).for_each(|name| relay.publish(&events(&name.to_string(), seq..seq + 1)));
+        publish_others(0);
+        let records: Vec<_> = sent.chunks(1).map(|event| store(&nats, &relay, event)).collect();
+        publish_others(1);
+        delete(&nats, &records[lost]);
+        let (answer, expected) = (replay(&relay, "all"), notice_then(&sent, lost + 1));
+        assert_eq!(answer[..expected.len()], expected);
+        assert_eq!(answer.len(), expected.len() + 100);
+        assert_eq!(relay.metric("cluster_gaps", ""), 1);
+        assert!(relay.metric("cluster_cold_reads", "") <= 2);
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
@@ -13,6 +13,10 @@ use crate::cluster::issuers::IssuerTable;
 use crate::cluster::nats::{RETRY_DELAY, StoredRecord};
 use crate::cluster::record::{ParsedRecord, RESTORED, RecordLine};
 use crate::relay::event::Parser;
+
+/// The backfill would fill the connection to NATS, so it pauses while consumers read. The limit keeps it from starving.
+const PAUSE: Duration = Duration::from_millis(20);
+const PAUSES_MAX: u32 = 500;
 
 struct CatalogBackfill {
     catalog: StreamCatalog,
@@ -56,7 +60,12 @@ pub(in crate::cluster) async fn run(context: Arc<ClusterContext>, numbering: Str
 impl CatalogBackfill {
     async fn read(&mut self, context: &ClusterContext, end: u64) -> Result<(), String> {
         let mut reader = context.stream.read(self.next, String::new()).await?;
+        let mut pauses = 0;
         while self.next < end {
+            if pauses < PAUSES_MAX && context.is_loading.load(Ordering::Relaxed) {
+                pauses += 1;
+                sleep(PAUSE).await;
+            }
             let record = reader.next().await?;
             if record.sequence > self.next {
                 let missing = self.catalog.numbering().before(record.sequence.min(end)) - 1;

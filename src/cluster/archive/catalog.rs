@@ -275,7 +275,7 @@ impl StreamCatalog {
 
     /// Returns an arrival number after which every event is known to be new and in order.
     pub(in crate::cluster) fn disordered(&self) -> u64 {
-        if self.is_complete { self.disordered } else { u64::MAX }
+        if self.is_complete && !self.has_unlisted() { self.disordered } else { u64::MAX }
     }
 
     /// Returns about how many bytes the records between two arrival numbers have.

@@ -36,14 +36,13 @@ pub(super) async fn load(
     batch: Option<&ChunkRequest>,
 ) -> Result<Vec<(ChunkKey, StreamChunk)>, String> {
     let version = context.catalog().version();
-    let parts = match batch {
-        Some(batch) => split_batch(&batch.key.0, read(context, batch).await?),
-        None => None,
+    let mut chunks = match batch {
+        Some(batch) => split_batch(read(context, batch).await?),
+        None => Vec::new(),
     };
-    let mut chunks = match parts {
-        Some(parts) => parts,
-        None => vec![(request.key.clone(), read(context, request).await?)],
-    };
+    if chunks.iter().all(|(key, _)| key.0 != request.key.0) {
+        chunks.push((request.key.clone(), read(context, request).await?));
+    }
     let mut catalog = context.catalog();
     chunks.retain(|_| catalog.version() == version);
     for (key, chunk) in &mut chunks {
@@ -57,18 +56,19 @@ pub(super) async fn load(
     Ok(chunks)
 }
 
-/// Returns a part for each session of a batch, unless events are missing that could be those of any.
-fn split_batch(kind: &ChunkKind, batch: StreamChunk) -> Option<Vec<(ChunkKey, StreamChunk)>> {
-    let (ChunkKind::Batch(names), false) = (kind, batch.is_cut()) else { return None };
+/// Returns a part for each session that a batch has in full.
+fn split_batch(batch: StreamChunk) -> Vec<(ChunkKey, StreamChunk)> {
     let empty = || StreamChunk { until: batch.until, ..StreamChunk::default() };
-    let mut parts: HashMap<_, _> = names.iter().map(|name| (Arc::clone(name), empty())).collect();
-    for event in batch.events {
-        parts.get_mut(&event.session)?.events.push(event);
+    let mut parts = HashMap::new();
+    for event in batch.events.into_iter().filter(|_| !batch.is_oversized) {
+        parts.entry(Arc::clone(&event.session)).or_insert_with(empty).events.push(event);
     }
     for duplicate in batch.duplicates {
-        parts.get_mut(&duplicate.0)?.duplicates.push(duplicate);
+        if let Some(part) = parts.get_mut(&duplicate.0) {
+            part.duplicates.push(duplicate);
+        }
     }
-    Some(parts.into_iter().map(|(name, part)| ((ChunkKind::Part(name), 0), part)).collect())
+    parts.into_iter().map(|(name, part)| ((ChunkKind::Part(name), 0), part)).collect()
 }
 
 async fn read(context: &ClusterContext, request: &ChunkRequest) -> Result<StreamChunk, String> {
@@ -136,8 +136,9 @@ struct ChunkLoader<'a> {
     request: &'a ChunkRequest,
     numbering: StreamNumbering,
     is_part: bool,
-    /// The sessions of a batch.
-    topics: Option<HashSet<RecordTopic>>,
+    /// The sessions of a batch that have shown no loss, each with the sequence number of its newest record until that
+    /// has been read.
+    topics: Option<HashMap<RecordTopic, Option<u64>>>,
     bytes_max: usize,
     chunk: StreamChunk,
     /// The sequence number of each missing record, and the arrival number before which it is missing.
@@ -169,10 +170,7 @@ impl<'a> ChunkLoader<'a> {
     async fn read(mut self) -> Result<StreamChunk, String> {
         match &self.request.key.0 {
             ChunkKind::Part(name) => self.read_subject(Some(name)).await?,
-            ChunkKind::Batch(names) => {
-                self.topics = Some(names.iter().map(|name| RecordTopic::session(name)).collect());
-                self.read_subject(None).await?;
-            }
+            ChunkKind::Batch(names) => self.read_batch(names).await?,
             ChunkKind::Window(None) => self.read_subject(None).await?,
             ChunkKind::Window(Some(names)) => {
                 for name in names {
@@ -187,8 +185,27 @@ impl<'a> ChunkLoader<'a> {
         let lost = self.missing.iter().filter(|(sequence, _)| self.numbering.before(*sequence) > floor);
         chunk.holes = lost.map(|(_, before)| chunk.until.min(*before)).collect();
         chunk.holes.sort_unstable();
+        // The horizon already tells cursors of the losses that the feed or the backfill has found.
+        let reported = self.context.catalog().horizon().unattributed;
+        chunk.holes.retain(|hole| self.is_part || *hole > reported);
         chunk.events.retain(|event| event.key.arrival() > floor);
         Ok(chunk)
+    }
+
+    /// Reads several sessions in one pass. One that lacks a record is left out, so that a loss spoils no other.
+    async fn read_batch(&mut self, names: &[Arc<str>]) -> Result<(), String> {
+        let with_newest = |name: &Arc<str>| {
+            let newest = self.context.catalog().session(name)?.last_arrival();
+            Some((RecordTopic::session(name), Some(self.numbering.sequence_of(newest))))
+        };
+        self.topics = Some(names.iter().filter_map(with_newest).collect());
+        self.read_subject(None).await?;
+        let topics = self.topics.take().unwrap_or_default();
+        let is_whole = |name: &&Arc<str>| topics.get(&RecordTopic::session(name)) == Some(&None);
+        let whole: HashSet<_> = names.iter().filter(is_whole).collect();
+        self.chunk.events.retain(|event| whole.contains(&event.session));
+        self.missing.clear();
+        Ok(())
     }
 
     /// Sorts the events of several sessions, and ends the window where it is full or one of them has ended.
@@ -231,13 +248,19 @@ impl<'a> ChunkLoader<'a> {
                 self.missing.push((sequence - 1, before));
             }
             next = sequence + 1;
-            if self.topics.as_ref().is_none_or(|wanted| stored.topic.is_some_and(|topic| wanted.contains(&topic)))
+            if self.topics.as_ref().is_none_or(|wanted| stored.topic.is_some_and(|topic| wanted.contains_key(&topic)))
                 && let Ok(record) = ParsedRecord::parse(&stored.payload)
                 && seen.insert((record.instance, record.number))
                 && !context.catalog().is_repeat(sequence)
             {
                 let lost = record.links().filter(|link| link.sequence >= first && !seen.contains(&link.id()));
+                let known = self.missing.len();
                 self.missing.extend(lost.map(|link| (link.sequence, before)));
+                if let Some((topics, topic)) = self.topics.as_mut().zip(stored.topic)
+                    && let Some(newest) = topics.remove(&topic).filter(|_| self.missing.len() == known)
+                {
+                    topics.insert(topic, newest.filter(|newest| *newest != sequence));
+                }
                 bytes += RECORD_BYTES + self.add_events(&record, sequence, name, &mut events);
             }
             if bytes > self.bytes_max && !self.is_part {

@@ -19,6 +19,7 @@ mod store;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -119,13 +120,15 @@ impl StreamArchive {
     async fn load(&mut self, request: &ChunkRequest, batch: Option<&ChunkRequest>) -> Result<(), String> {
         let context = Arc::clone(&self.context);
         let mut loading = std::pin::pin!(load::load(&context, request, batch));
+        context.is_loading.store(true, Ordering::Relaxed);
         let chunks = loop {
             tokio::select! {
-                chunks = &mut loading => break chunks?,
+                chunks = &mut loading => break chunks,
                 Some(job) = self.jobs.recv() => self.accept(job),
             }
         };
-        chunks.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
+        context.is_loading.store(false, Ordering::Relaxed);
+        chunks?.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
         Ok(())
     }
 

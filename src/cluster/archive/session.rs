@@ -21,7 +21,7 @@ use crate::relay::replay::store::SessionFacts;
 
 /// An event is compared with this many of its session's latest.
 const RECENT_EVENTS: usize = 32;
-/// The most duplicates and irregular events that are noted for a session. A cursor can get an older duplicate again.
+/// The most irregular events that are noted for a session.
 const NOTED_EVENTS_MAX: usize = 4096;
 /// A larger first or latest event is not kept.
 const END_BYTES_MAX: usize = 4 << 10;
@@ -110,9 +110,9 @@ pub(super) fn preceding(Position { epoch, seq }: Position) -> Option<Position> {
     seq.checked_sub(1).map(|seq| Position { epoch, seq }).or_else(|| Asked::before_epoch(epoch))
 }
 
-fn limit_notes<T>(notes: &mut Vec<T>) {
-    if notes.len() > NOTED_EVENTS_MAX {
-        *notes = notes.split_off(notes.len() - NOTED_EVENTS_MAX / 2);
+fn limit_notes<T>(notes: &mut Vec<T>, count_max: usize) {
+    if notes.len() > count_max {
+        *notes = notes.split_off(notes.len() - count_max / 2);
     }
 }
 
@@ -142,8 +142,9 @@ impl CatalogSession {
             self.drop_expired(floor);
             keep_end(&mut self.ends[0], event.raw());
         }
-        limit_notes(&mut self.duplicates);
-        limit_notes(&mut self.irregular);
+        // A cursor can get an older duplicate again.
+        limit_notes(&mut self.duplicates, part_bytes / size_of::<u64>());
+        limit_notes(&mut self.irregular, NOTED_EVENTS_MAX);
         let (position, fingerprint) = (event.position(), event.fingerprint() as u64);
         let is_copy = self.recent.fingerprints.contains(&fingerprint);
         if is_copy && self.revived > floor {

@@ -406,6 +406,7 @@ impl EventStore for StreamStore<'_> {
                 summary.count += part.events;
                 continue;
             }
+            let until = later.get(index).map_or(until, |next| next.after.min(until));
             let events = self.part(name, all, index)?.chunk.events.iter().filter(|event| event.key.arrival() <= until);
             let Some((first, latest)) = events.clone().next().zip(events.clone().next_back()) else { return Ok(None) };
             summary.count += events.count() as u64;

@@ -125,8 +125,12 @@ impl RoundVisitor<'_, '_> {
         if self.writer.notices() == GapNotices::ForCursor {
             if arrival > self.round.reported {
                 // One notice covers all that the store has lost so far.
-                let removed = self.reader.store.horizon().removed;
-                self.round.reported = arrival.max(removed).max(self.until).max(self.reader.newest);
+                let horizon = self.reader.store.horizon();
+                self.round.reported = arrival.max(horizon.removed);
+                // Only an archive's retention goes in order of arrival. Other losses can be anywhere in the round.
+                if self.reader.role != StoreRole::Archive || arrival > horizon.removed {
+                    self.round.reported = self.round.reported.max(self.until).max(self.reader.newest);
+                }
                 self.writer.notice(None);
             }
             return;

@@ -128,9 +128,11 @@ impl PageReader<'_> {
         let selection = EventSelection { filter: writer.filter(), owners: &self.shared.owners, scope, times: ANY_TIME };
         match phase {
             ReplayPhase::Positions { asked, at } => self.read_positions(writer, &selection, asked, at, source),
-            ReplayPhase::Sessions(walk)
-                if walk.owners.iter().all(|own| own.walk.rank == 0) && !self.can_walk(&selection) =>
-            {
+            ReplayPhase::Sessions(walk) if !self.can_walk(&selection) => {
+                // A walk that has begun would skip sessions, and a change of order would repeat some.
+                if walk.owners.iter().any(|own| own.walk.rank > 0) {
+                    return Ok(PhaseStep::Reconnect);
+                }
                 *phase = ReplayPhase::Arrivals(Box::default());
                 Ok(PhaseStep::Continue)
             }

@@ -6,6 +6,7 @@ use super::check::events;
 use super::feed::{Feed, Item};
 use super::operation::{Start, Subscription, Transport, View};
 use super::store::{Deployment, Settings, Store};
+use crate::cursors::client::{CursorStream, Received};
 use crate::support::{Http, Relay, Sse, Ws, event, numbered, query, request, unplaced, wait_until};
 use crate::{after, large_events, replay};
 
@@ -97,6 +98,24 @@ fn a_cache_that_has_only_seen_a_late_event_does_not_hide_higher_positions() {
         deployment.relay.publish(&[event("s", 1).build(), sent[3].clone()]);
         assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent[1..], "{:?}", deployment.store);
     }
+}
+
+#[test]
+fn a_second_loss_during_a_replay_gets_its_own_gap() {
+    let Some(Deployment { relay, .. }) =
+        &Deployment::start(Store::Disk, &[("AEP_HISTORY_BYTES", 24 << 20), ("AEP_BUFFER", 2)])
+    else {
+        return;
+    };
+    let publish = |seqs| large_events("s", seqs, 40_000).chunks(10).for_each(|batch| relay.publish(batch));
+    let cursor = history(relay, &[("limit", "0")])["cursor"].take();
+    publish(0..700);
+    let mut slow = CursorStream::resume(relay, "{}", cursor.as_str().unwrap());
+    let mut notices = std::iter::from_fn(|| slow.message().filter(|message| *message != Received::Live))
+        .filter(|message| matches!(message, Received::Notice(name, _) if name == "gap"));
+    assert!(notices.next().is_some());
+    publish(700..1000);
+    assert!(notices.next().is_some());
 }
 
 #[test]

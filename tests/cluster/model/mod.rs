@@ -6,6 +6,7 @@
 mod check;
 mod examples;
 mod feed;
+mod index_limits;
 mod operation;
 mod reference;
 mod run;

@@ -1,0 +1,48 @@
+//! Replays in a cluster whose stream has too many sessions or many copies.
+
+use super::store::{Deployment, Store};
+use crate::cursors::client::CursorStream;
+use crate::support::{Message, Relay, Sse, event, numbered};
+use crate::{after, large_events, replay};
+
+fn with_small_index() -> Option<Deployment> {
+    Deployment::start(Store::Nats, &[("AEP_CLUSTER_COLD_BYTES", 3 << 20)])
+}
+
+fn publish_sessions(relay: &Relay, count: usize) {
+    let events = Vec::from_iter((0..count).map(|number| event(&format!("other {number}"), 0).build()));
+    events.chunks(500).for_each(|batch| relay.publish(batch));
+}
+
+#[test]
+fn a_replay_is_told_to_reconnect_if_the_index_drops_unread_sessions() {
+    let Some(Deployment { relay, .. }) = &with_small_index() else { return };
+    (0..400).for_each(|number| relay.publish(&large_events(&format!("early {number}"), 0..1, 50_000)));
+    let mut slow = Sse::narrow(relay, &[("live", "0")]);
+    slow.event();
+    publish_sessions(relay, 2000);
+    assert_ne!(slow.rest().pop(), Some(Message::Comment("replay-complete".to_owned())));
+    assert_eq!(replay(relay, "all").len(), 2400);
+}
+
+#[test]
+fn a_redelivery_to_a_session_that_the_index_dropped_hides_no_event() {
+    let Some(Deployment { relay, .. }) = &with_small_index() else { return };
+    let sent = numbered("s", 0..101);
+    relay.publish(&sent[..100]);
+    publish_sessions(relay, 6000);
+    relay.publish(&[&sent[1], &sent[100]]);
+    assert_eq!(replay(relay, &after(&["s"], 1)), sent[2..]);
+}
+
+#[test]
+fn thousands_of_copied_events_reach_a_cursor_once() {
+    let Some(Deployment { relay, .. }) = &Deployment::start(Store::Nats, &[]) else { return };
+    let sent = large_events("copied", 0..9002, 500);
+    (0..2).flat_map(|_| sent[..9000].chunks(500)).for_each(|batch| relay.publish(batch));
+    publish_sessions(relay, 600);
+    for count in 9000..9002 {
+        assert_eq!(CursorStream::resume(relay, "{}", "start").replay().events.len(), 600 + count);
+        relay.publish(&sent[count..=count]);
+    }
+}
