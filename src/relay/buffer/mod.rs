@@ -236,10 +236,10 @@ impl SessionBuffer {
         self.table.ascending(|_| false).find_map(Entry::position).or_else(|| self.marks.earliest_to_come())
     }
 
-    /// Returns the event's sort position. An event without `seq` follows the highest buffered position or, in an
-    /// empty buffer, the highest evicted one.
+    /// Returns the event's sort position. An event without `seq` follows the highest buffered or evicted position.
     fn placement(&self, event: &NewEvent<'_>) -> Option<Position> {
-        event.position.or_else(|| self.table.highest().map_or(self.marks.highest_evicted(), |entry| entry.placement))
+        let buffered = || self.table.highest().and_then(|entry| entry.placement);
+        event.position.or_else(|| buffered().max(self.marks.highest_evicted()))
     }
 
     /// Records an event as admitted and evicted, without storing it.

@@ -127,10 +127,7 @@ impl BufferModel {
         let mut raw = period.repeat(bytes.div_ceil(period.len()));
         raw.truncate(bytes);
         Event {
-            placement: position.or_else(|| match self.held.last() {
-                Some(last) => last.placement,
-                None => self.evicted.iter().filter_map(|event| event.position()).max(),
-            }),
+            placement: position.or_else(|| self.held.iter().chain(&self.evicted).filter_map(Event::position).max()),
             arrival: self.arrival,
             duplicate_arrival: 0,
             sequenced: position.is_some(),

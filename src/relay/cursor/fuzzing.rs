@@ -33,7 +33,7 @@ fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
         let point = timeline.resolve(&cursor).expect("the timeline includes the cursor's process");
         let (after, (lowest, highest)) = (point.after(CoreId(0), "s1"), point.range(CoreId(0)));
         assert!((lowest..=highest).contains(&after));
-        (after, point.precedes_unseen())
+        (after, point.is_doubtful())
     };
     assert_eq!(resume(later.continuing(vec![(id, owners)])), (entry, false));
 
