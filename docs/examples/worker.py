@@ -27,7 +27,6 @@ Event = dict[str, Any]
 RELAY = os.environ.get("AEP_URL", "http://127.0.0.1:8787")
 URL = f"{RELAY}/aep/events?session_id=worker"
 WORKER_ID = str(uuid.uuid4())  # Each process needs its own.
-STARTED = time.time_ns()
 HEADERS = {"Content-Type": "application/x-ndjson"}
 if token := os.environ.get("AEP_TOKEN"):
     HEADERS["Authorization"] = f"Bearer {token}"
@@ -166,18 +165,15 @@ def work(task: Event) -> bool:
     return bool(reply["type"] == "event.acknowledged")
 
 
-def subscribe() -> None:
-    """Subscribe, which is safe to repeat. The id shows when this worker started."""
-    request_id = f"started-{STARTED}-{uuid.uuid4()}"
-    post(envelope("subscription.requested", SUBSCRIPTION, id=request_id))
+def is_narrower(other: Event) -> bool:
+    """Return whether a filter gives this queue only some of this worker's types."""
 
+    def types(subscription: Event) -> set[str]:
+        value = subscription.get("types") or "*"
+        return {value} if isinstance(value, str) else set(value)
 
-def is_outdated(created: Event) -> bool:
-    """Return whether a worker that started earlier has changed this queue."""
-    other = created["payload"]["filter"]
     is_same_queue = "queue" in other and other["queue"] == SUBSCRIPTION.get("queue")
-    is_older = "started-" < created["causation_id"] < f"started-{STARTED}"
-    return is_same_queue and is_older and other != SUBSCRIPTION
+    return is_same_queue and types(other) < types(SUBSCRIPTION)
 
 
 def listen() -> None:
@@ -187,7 +183,7 @@ def listen() -> None:
         url += "&resume=" + ",".join(map(str, held.copy()))
     with urlopen(Request(url, headers=HEADERS), timeout=45) as stream:
         has_connected.set()
-        subscribe()
+        post(envelope("subscription.requested", SUBSCRIPTION))  # Safe to repeat.
         for line in stream:
             if not (line.startswith(b"data: ") and line.endswith(b"\n")):
                 continue
@@ -197,8 +193,8 @@ def listen() -> None:
                     raise ConnectionError(event["payload"]["error"]["message"])
             elif event["type"] == "subscription.created":
                 # An old worker that reconnects during a deploy restores its filter.
-                if is_outdated(event):
-                    subscribe()
+                if is_narrower(event["payload"]["filter"]):
+                    post(envelope("subscription.requested", SUBSCRIPTION))
             elif "attempt" in event["delivery"]:
                 held.append(event["delivery"]["sequence"])
                 inbox.put(event)

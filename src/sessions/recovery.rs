@@ -203,7 +203,7 @@ fn restore_dormant(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
 /// Reserves a shared delivery for the named worker that held it, which may still be running it.
 fn restore_lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
-    if session.deliveries.queues.options(row.subscription).is_some_and(|options| options.is_shared) {
+    if session.deliveries.queues().options(row.subscription).is_some_and(|options| options.is_shared) {
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
         let worker = session.viewers.expect(&row.worker);
         session.deliveries.restore_lease(key, worker, row.task_hash, row.timeout_ms, at.now);

@@ -26,7 +26,7 @@ def failures(suite, environment, launcher=()):
     return [line for line in lines if line.startswith("FAIL")]
 
 
-assert failures("smoke.py", os.environ) == []
+assert failures("smoke.py", os.environ, LAUNCHER) == []
 assert failures("smoke_aio.py", os.environ, LAUNCHER) == NEEDS_MISSING_SCHEMAS
 if (SDK / "tests/schemas/types").is_dir():
     with Server(REFERENCE, {}) as reference:

@@ -1,10 +1,13 @@
 """Runs a script, and makes each of its asyncio requests to AEP_RELAY wait for the first byte of the response."""
 
 import asyncio
+import json
 import os
 import runpy
 import sys
+import time
 import urllib.parse
+import urllib.request
 
 PORT = urllib.parse.urlsplit(os.environ["AEP_RELAY"]).port
 drain = asyncio.StreamWriter.drain
@@ -20,5 +23,27 @@ async def drain_and_wait(writer):
             await asyncio.sleep(0.001)
 
 
+def is_stored(session):
+    query = urllib.parse.urlencode({"session": session, "access_token": os.environ["AEP_TOKEN"]})
+    with urllib.request.urlopen(f"{os.environ['AEP_RELAY']}/history?{query}", timeout=20) as response:
+        return bool(json.load(response)["events"])
+
+
+def await_session_starts():
+    """Makes a WebSocket wait until a new session is stored. A command to another relay could otherwise overtake it."""
+    sys.path.insert(0, os.path.dirname(os.path.dirname(sys.argv[1])))
+    from aep_sdk.control import Duplex
+
+    send_json = Duplex.send_json
+
+    def send_and_wait(socket, message):
+        send_json(socket, message)
+        while message.get("type") == "session.started" and not is_stored(message["session"]):
+            time.sleep(0.001)
+
+    Duplex.send_json = send_and_wait
+
+
+await_session_starts()
 asyncio.StreamWriter.drain = drain_and_wait
 runpy.run_path(sys.argv[1], run_name="__main__")

@@ -189,18 +189,6 @@ fn a_worker_that_rejects_every_task_makes_no_dead_letter() {
 }
 
 #[test]
-fn a_deploy_can_remove_a_type_from_the_filter() {
-    let Some(mut fleet) = Fleet::start(&[]) else { return };
-    fleet.add_variant("wider");
-    fleet.add_worker();
-    wait_until("the filter changes", || fleet.server.subscriptions()[0]["filter"]["types"].is_string());
-    // Both workers have seen the change once they have started a task.
-    fleet.server.submit(&[job("long 1"), job("long 2")]);
-    wait_until("both tasks start", || fleet.runs().len() == 2);
-    assert_eq!(fleet.server.subscriptions()[0]["filter"]["types"], "task.submitted");
-}
-
-#[test]
 fn a_deploy_that_adds_a_type_to_the_filter_runs_every_task_once() {
     let Some(mut fleet) = Fleet::start(&[]) else { return };
     fleet.add_worker();
@@ -210,7 +198,7 @@ fn a_deploy_that_adds_a_type_to_the_filter_runs_every_task_once() {
     wait_until("the filter changes", || fleet.server.subscriptions()[0]["filter"]["types"].is_array());
     // An old worker that reconnects restores its filter, and the new worker corrects that.
     let old_filter = with(fleet.server.subscriptions()[0]["filter"].clone(), "types", "task.submitted");
-    fleet.server.accept("worker", &[with(event("subscription.requested", old_filter), "id", "started-0")]);
+    fleet.server.enrol("worker", old_filter);
     wait_until("the filter changes back", || fleet.server.subscriptions()[0]["filter"]["types"].is_array());
     tasks.extend([job("later"), with(job("call"), "type", "tool.call.requested")]);
     fleet.server.submit(&tasks[6..]);

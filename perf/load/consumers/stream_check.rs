@@ -89,6 +89,11 @@ impl StreamCheck {
         event: &[u8],
         labels: &Labels<'_>,
     ) -> Result<Received, &'static str> {
+        // A later stream's copy of `session.ready` has the id of the newest event, and no place in the log.
+        let without_id = Labels { id: b"", ..*labels };
+        let is_copy = labels.name == b"session.ready"
+            && Delivered::read(event, &without_id).is_some_and(|ready| ready.sequence.is_none());
+        let labels = if is_copy { &without_id } else { labels };
         let delivered =
             Delivered::read(event, labels).ok_or("a received event is not in the session transport's format")?;
         let is_logged = !labels.id.is_empty();

@@ -64,7 +64,7 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
 
 /// Leaves a due attempt to its work queue, or to the next stream if none is live. Returns whether it did.
 fn defer(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
-    let is_queued = session.deliveries.queues.options(key.subscription).is_some();
+    let is_queued = session.deliveries.queues().options(key.subscription).is_some();
     let is_over = session.deliveries.get(key).is_none_or(|pending| pending.is_over(at.now));
     if is_over || (session.viewers.has_live() && !is_queued) {
         return false;
@@ -145,7 +145,7 @@ pub(super) fn send(
                 subscription: number,
                 attempt: attempt.number,
                 worker,
-                task_hash: session.deliveries.get(key).map_or(0, |pending| pending.task),
+                task_hash: session.deliveries.get(key).map_or(0, Pending::task),
                 timeout_ms: lease.ack_timeout_ms,
             }));
         }

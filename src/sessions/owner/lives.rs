@@ -191,7 +191,7 @@ impl SessionEnding {
         for &number in &numbers {
             desk.subscribers.leave(&desk.book, SubscriptionRef { session: of, number });
             let Some(session) = desk.book.get_mut(of) else { break };
-            session.deliveries.queues.stop(number);
+            session.deliveries.stop_queue(number);
             if let Some(ended) = session.subscriptions.get_mut(&number) {
                 ended.is_over = true;
             }
@@ -282,7 +282,7 @@ impl SessionEnding {
 pub(super) fn drop_subscription(desk: &mut Desk, of: SessionRef, number: u32) {
     updates::drop_superseded(desk, SubscriptionRef { session: of, number });
     let Some(session) = desk.book.get_mut(of) else { return };
-    session.deliveries.queues.remove(number);
+    session.deliveries.remove_queue(number);
     let gone = session.subscriptions.remove(&number);
     session.subscription_bytes -= gone.map_or(0, |gone| gone.bytes());
     desk.ledger.keep(Edit::DropSubscription { session: session.incarnation, subscription: number });

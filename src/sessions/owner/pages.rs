@@ -318,7 +318,7 @@ impl LogReader {
         let before = PendingKey { sequence, subscription: 0 };
         let mut highest = None;
         for key in session.deliveries.page(before, sequence, session.subscriptions.len() + 1) {
-            if !session.deliveries.queues.is_for_every_stream(key) {
+            if !session.deliveries.queues().is_for_every_stream(key) {
                 continue;
             }
             let before = session.deliveries.get(key).map_or(0, |pending| pending.attempts());

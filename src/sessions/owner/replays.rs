@@ -163,7 +163,7 @@ impl LogReplay {
         let Some(subscription) = subscription.filter(|known| known.filter.matches(&subject(event))) else { return };
         subscription.last_sequence = subscription.last_sequence.max(sequence);
         let mode = if event.is_trackable() { subscription.mode } else { DeliveryMode::BestEffort };
-        let is_queued = mode.is_tracked() && session.deliveries.queues.options(self.subscription).is_some();
+        let is_queued = mode.is_tracked() && session.deliveries.queues().options(self.subscription).is_some();
         let previous = std::mem::replace(&mut self.last, sequence);
         self.replayed += 1;
         if session.deliveries.get(key).is_some() {

@@ -139,7 +139,8 @@ fn append(
     let awaits_commit = mode.is_tracked() && !is_notice();
     let (deliveries, is_held) = (&session.deliveries, awaits_commit || !session.held.is_empty());
     let mut tracked = matched.iter().filter(|matched| matched.mode.is_tracked());
-    let is_queued = mode.is_tracked() && tracked.all(|matched| deliveries.queues.options(matched.by.number).is_some());
+    let is_queued =
+        mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
     if !is_queued && !is_held && (mode.is_tracked() || !deliveries.is_empty()) {
         desk.book.pause_if_behind(to, event.json().len());
     }
@@ -213,7 +214,7 @@ fn track(
     }
     let mut row = rows::pending(session.incarnation, key, &pending, event);
     // The first attempt will begin right after the commit. Recording it now saves a second write.
-    if session.viewers.has_live() && !pending.is_over(at.now) && session.deliveries.queues.options(number).is_none() {
+    if session.viewers.has_live() && !pending.is_over(at.now) && session.deliveries.queues().options(number).is_none() {
         (row.attempts, row.last_attempt_at_ms) = (1, Some(now_ms));
     }
     session.deliveries.track(key, pending);

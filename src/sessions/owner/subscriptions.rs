@@ -125,7 +125,7 @@ pub fn revoke(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &
         for (key, _) in session.deliveries.end_subscription(number, usize::MAX) {
             rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
         }
-        session.deliveries.queues.remove(number);
+        session.deliveries.remove_queue(number);
         // A request that changed its options meanwhile may have stored the subscription in another commit.
         desk.ledger.keep(Edit::DropSubscription { session: session.incarnation, subscription: number });
     }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::lease::AnswerTarget;
-use super::workers::{EXIT_TIME, QueueWorker, WorkerHealth, WorkerId};
+use super::workers::{COUNTED_FAILURES_MAX, EXIT_TIME, QueueWorker, WorkerHealth, WorkerId};
 use super::{AT_ONCE, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease};
 use crate::base::time::{Deadline, Now};
 
 /// How long after a missed task the relay ends a worker's stream. A live worker then reconnects.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// How long failing workers leave last attempts to the replacement of a healthy worker that has stopped.
+/// How long failing workers leave last retries to the replacement of a healthy worker that has stopped.
 const REPLACEMENT_TIME: Duration = Duration::from_secs(30);
 
 const WORKER_FAILED: &str =
@@ -37,6 +37,12 @@ pub(super) struct WorkerFleet {
     /// The crashes that a new worker starts with, because a worker in a crash loop may have a new name each time.
     pub(super) crashes: u8,
     pub(super) replacement_due: Option<Deadline>,
+}
+
+fn note_failure(worker: &mut QueueWorker, task: u32, now: Now) {
+    worker.failed_tasks.extend((!worker.failed_tasks.contains(&task)).then_some(task));
+    worker.failed_tasks.truncate(COUNTED_FAILURES_MAX);
+    worker.failed_at = Some(now);
 }
 
 impl Deliveries {
@@ -79,7 +85,7 @@ impl Deliveries {
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         worker.probation_ends = Some(worker.probation_ends.map_or(now.after(EXIT_TIME), |_| AT_ONCE));
         if has_failed {
-            return worker.note_failure(answered.content, now);
+            return note_failure(worker, answered.content, now);
         }
         worker.failed_tasks.clear();
         if std::mem::take(&mut worker.crashes) > 0 {
@@ -106,7 +112,7 @@ impl Deliveries {
         let entry = self.subscriptions.get(&key.subscription).and_then(|entries| entries.get(key.sequence));
         let Some(entry @ &Pending { worker: Some(id), .. }) = entry.filter(is_overdue) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
-        worker.note_failure(entry.content, now);
+        note_failure(worker, entry.content, now);
         if worker.last_active.is_none_or(|last| last.after(entry.policy().ack_timeout()) <= entry.fails_at) {
             let (first, _) = worker.missed.get_or_insert_with(|| (entry.event_id.clone(), entry.attempts()));
             worker.has_missed_several |= *first != entry.event_id;
@@ -121,8 +127,7 @@ impl Deliveries {
         if why == Departure::Failure && !(worker.leases.is_empty() && worker.failed_tasks.is_empty()) {
             self.fleet.crashes = worker.crashes.saturating_add(1);
         }
-        let is_healthy = |worker: &QueueWorker| worker.health() == WorkerHealth::Healthy;
-        if is_healthy(worker) && worker.last_active.is_some() && !self.fleet.workers.values().all(is_healthy) {
+        if worker.health() == WorkerHealth::Healthy && worker.last_active.is_some() {
             self.fleet.replacement_due = Some(now.after(REPLACEMENT_TIME));
         }
     }

@@ -72,6 +72,14 @@ impl Pending {
         self
     }
 
+    pub(crate) const fn is_suspect(&self) -> bool {
+        self.is_suspect
+    }
+
+    pub(crate) const fn task(&self) -> u32 {
+        self.task
+    }
+
     pub(crate) fn ack_timeout_ms(&self) -> u64 {
         self.policy().ack_timeout_ms
     }

@@ -73,13 +73,13 @@ pub struct Pending {
     /// has the same attempt number.
     is_interrupted: bool,
     /// A worker crashed or hung while it held this delivery, which may have been the cause.
-    pub(crate) is_suspect: bool,
+    is_suspect: bool,
     /// Its worker has reported progress on the last attempt.
     is_started: bool,
     /// A checksum of the event, which tells apart events that share an id. 0 until this process has sent it.
     content: u32,
     /// A hash of the event's `task_id`. 0 if it has none or has not been sent.
-    pub(crate) task: u32,
+    task: u32,
 }
 
 /// Unix milliseconds in six bytes, which last until the year 10889.
@@ -174,7 +174,7 @@ pub struct Deliveries {
     /// Keyed, so that no client can choose ids that collide.
     hasher: RandomState,
     progress: AckProgress,
-    pub(crate) queues: WorkQueues,
+    queues: WorkQueues,
     fleet: WorkerFleet,
     /// The sequences of the events that must not be sent, because their commit has not finished. Ascending.
     unstored: VecDeque<u64>,

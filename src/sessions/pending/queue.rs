@@ -72,17 +72,6 @@ pub(crate) struct WorkQueues {
 }
 
 impl WorkQueues {
-    pub(crate) fn stop(&mut self, subscription: u32) {
-        if let Some(queue) = self.by_subscription.get_mut(&subscription) {
-            queue.is_stopped = true;
-        }
-    }
-
-    pub(crate) fn remove(&mut self, subscription: u32) {
-        self.by_subscription.remove(&subscription);
-        self.ack_timeouts.remove(&subscription);
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.by_subscription.is_empty()
     }
@@ -138,6 +127,21 @@ impl WorkQueues {
 }
 
 impl Deliveries {
+    pub(crate) const fn queues(&self) -> &WorkQueues {
+        &self.queues
+    }
+
+    pub(crate) fn stop_queue(&mut self, subscription: u32) {
+        if let Some(queue) = self.queues.by_subscription.get_mut(&subscription) {
+            queue.is_stopped = true;
+        }
+    }
+
+    pub(crate) fn remove_queue(&mut self, subscription: u32) {
+        self.queues.by_subscription.remove(&subscription);
+        self.queues.ack_timeouts.remove(&subscription);
+    }
+
     /// Sets or changes a subscription's options. Attempts that are running keep their leases.
     pub(crate) fn configure(&mut self, subscription: u32, options: DeliveryOptions, now: Now) {
         let queues = &mut self.queues;
@@ -189,9 +193,15 @@ impl Deliveries {
         // A steady flow of last attempts would starve a suspect, so one worker takes none that is newer.
         let suspects = lanes.clone().filter(|(_, _, (lane, _))| lane.risk.is_suspect);
         let reservations = suspects.filter_map(|(subscription, options, (_, ready))| {
-            let has_room = |id: &WorkerId| record(*id).has_credit(subscription, options.prefetch, total);
+            let oldest = *ready.first()?;
+            // Newer tasks that have taken the suspect's place must not cancel its reservation.
+            let is_older = |(_, key): &&(u64, PendingKey)| key.subscription == subscription && key.sequence < oldest;
+            let has_room = |id: &WorkerId| {
+                let leases = &record(*id).leases;
+                leases.len() < options.prefetch || leases.iter().filter(is_older).count() < options.prefetch
+            };
             let load = |id: &WorkerId| (record(*id).health(), record(*id).count(|_, held| held.is_last));
-            Some((*ready.first()?, live.clone().filter(has_room).min_by_key(load)?))
+            Some((oldest, live.clone().filter(has_room).min_by_key(load)?))
         });
         let reserved = reservations.min();
         let heads = lanes.filter_map(|(subscription, options, (&QueueLane { risk, holder }, ready))| {
@@ -207,7 +217,7 @@ impl Deliveries {
                 worker.has_credit(subscription, options.prefetch, total).then_some(())?;
                 (reserved != Some(id) || worker.held.is_empty()).then_some(())?;
                 let is_worse = worker.health() != WorkerHealth::Healthy && Some(worker.health()) != *best;
-                let is_failing = risk.is_last && worker.health() == WorkerHealth::FailedRepeatedly;
+                let is_failing = risk.is_last && risk.is_retry && worker.health() == WorkerHealth::FailedRepeatedly;
                 let awaited = self.fleet.replacement_due.filter(|_| is_failing).unwrap_or(now);
                 let from = if is_worse { worker.penalty_ends(risk)? } else { awaited }.max(now);
                 let from = from.max(worker.danger_ends(risk, options.prefetch, is_handover)?);

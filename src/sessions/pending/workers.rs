@@ -14,6 +14,7 @@ const AT_RISK_MAX: (usize, usize) = (4, 32);
 /// From this many failures in a row, a worker pauses for a second. Each further failure doubles the pause.
 const FAILURES_BEFORE_PAUSE: usize = 3;
 const PAUSE_DOUBLINGS_MAX: usize = 6;
+pub(super) const COUNTED_FAILURES_MAX: usize = FAILURES_BEFORE_PAUSE + PAUSE_DOUBLINGS_MAX;
 
 /// Identifies a worker within its session. A stream that takes over a worker's name also takes over its id.
 pub(crate) type WorkerId = NonZeroU32;
@@ -64,12 +65,6 @@ impl QueueWorker {
     /// Returns its failures in a row. One crash is not among them, because any deploy or outage causes that.
     fn streak(&self) -> usize {
         self.failed_tasks.len() + usize::from(self.crashes.saturating_sub(1))
-    }
-
-    pub(super) fn note_failure(&mut self, task: u32, now: Now) {
-        self.failed_tasks.extend((!self.failed_tasks.contains(&task)).then_some(task));
-        self.failed_tasks.truncate(FAILURES_BEFORE_PAUSE + PAUSE_DOUBLINGS_MAX);
-        self.failed_at = Some(now);
     }
 
     pub(super) fn health(&self) -> WorkerHealth {

@@ -424,10 +424,10 @@ impl HistoryDatabase {
     /// Creates a database without a file.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn in_memory(limits: RetentionLimits) -> Self {
-        let connection = Connection::open_in_memory().unwrap();
-        schema::prepare(&connection, 0, limits.log_bytes()).unwrap();
+        let connection = Connection::open_in_memory().expect("SQLite opens");
+        schema::prepare(&connection, 0, limits.log_bytes()).expect("the schema is valid");
         let mut database = Self::new(connection, DataDirectory::placeholder(), limits);
-        database.make_ready(&mut |_| String::new()).unwrap();
+        database.make_ready(&mut |_| String::new()).expect("an empty database loads");
         database
     }
 

@@ -40,7 +40,7 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
 
 /// Returns whether work queues alone deliver this tracked event, so that a stream must not read it from the log.
 pub(crate) fn is_queued(session: &OpenSession, event: &SessionEvent) -> bool {
-    let queues = &session.deliveries.queues;
+    let queues = session.deliveries.queues();
     if queues.is_empty() {
         return false;
     }

@@ -97,7 +97,7 @@ fn take_back(desk: &mut Desk, at: Moment, of: SessionRef, keys: Vec<PendingKey>,
         session.deliveries.take_back(key, why, at.now);
         let Some(pending) = session.deliveries.get(key) else { continue };
         let (session, PendingKey { sequence, subscription }) = (session.incarnation, key);
-        let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect.into() };
+        let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect().into() };
         desk.ledger.write_delivery_edit(DeliveryEdit::ReleaseLease(row));
         // Without this row, a restart would give back the attempt that the failure used.
         if let Some(nack) = pending.nack().filter(|_| desk.ledger.admits()) {

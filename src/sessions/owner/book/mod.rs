@@ -246,7 +246,7 @@ impl SessionBook {
             }
             self.due.extend(next.map(|next| (next, at)));
         }
-        let since = if session.deliveries.queues.is_empty() { None } else { session.deliveries.waiting_since_ms() };
+        let since = if session.deliveries.queues().is_empty() { None } else { session.deliveries.waiting_since_ms() };
         if since != session.waiting_since_ms {
             self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
             self.waiting.extend(since.map(|since| (since, at)));

@@ -296,7 +296,7 @@ impl OpenSession {
 
     /// Returns the next delivery that a work queue can send to a live stream, and from when.
     pub(crate) fn next_queued(&self, now: Now) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
-        if !self.viewers.has_live() || self.deliveries.queues.is_empty() {
+        if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
         self.deliveries.next_queued(self.viewers.workers(), self.viewers.staying_workers(), now)

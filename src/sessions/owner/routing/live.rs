@@ -17,7 +17,7 @@ pub(super) fn send(desk: &mut Desk, at: Moment, to: SessionRef, event: &SessionE
     let LoggedDelivery { sequence, mode, .. } = *delivery;
     let (mut highest, mut is_queued) = (delivery.attempt, mode.is_tracked());
     for &subscription in &delivery.subscriptions {
-        if session.deliveries.queues.options(subscription).is_some() {
+        if session.deliveries.queues().options(subscription).is_some() {
             continue;
         }
         is_queued = false;
@@ -46,7 +46,7 @@ pub(crate) fn begin_answered(session: &mut OpenSession, target: AnswerTarget<'_>
     let held = session.deliveries.oldest_if_unsent(target).and_then(|sequence| session.held.get_mut(sequence));
     let Some((delivery, event)) = held.filter(|(delivery, _)| delivery.is_attempt_stored) else { return false };
     for &subscription in &delivery.subscriptions {
-        if session.deliveries.queues.options(subscription).is_none() {
+        if session.deliveries.queues().options(subscription).is_none() {
             let key = PendingKey { sequence: delivery.sequence, subscription };
             let lease = start_lease(&mut session.deliveries, key, event, at);
             delivery.attempt = delivery.attempt.max(lease.map(|(_, stamp)| stamp));

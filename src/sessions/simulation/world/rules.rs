@@ -331,7 +331,12 @@ impl<'a> RuleCheck<'a> {
             assert!(self.prefetch.iter().enumerate().all(|(queue, limit)| self.held(worker, queue) <= *limit));
             let fits = |task: &ModelTask| self.held(worker, task.queue) < self.prefetch[task.queue];
             let suspects = ready.iter().filter(|number| self.tasks[**number].was_abandoned);
-            let oldest_suspect = suspects.filter(|number| fits(&self.tasks[**number])).min();
+            let has_place = |number: &&usize| {
+                let queue = self.tasks[**number].queue;
+                let is_older = |run: &&RunningTask| run.task < **number && self.tasks[run.task].queue == queue;
+                worker.running.iter().filter(is_older).count() < self.prefetch[queue]
+            };
+            let oldest_suspect = suspects.filter(has_place).min();
             for &number in &ready {
                 let task = &self.tasks[number];
                 let has_room = worker.running.len() < total && fits(task);

@@ -1,4 +1,4 @@
-//! Scripted fleets on one shared queue. Each test states the exact attempts that every worker receives.
+//! Scripted fleets on shared queues. Each test states the exact attempts that every worker receives.
 
 use std::ops::Range;
 
@@ -41,8 +41,12 @@ impl FleetScript {
     }
 
     fn submit(&mut self, tasks: Range<u64>, max_attempts: u32) {
+        self.submit_as("task.submitted", tasks, max_attempts);
+    }
+
+    fn submit_as(&mut self, kind: &str, tasks: Range<u64>, max_attempts: u32) {
         for number in tasks {
-            let mut task = event("task.submitted", &number.to_string(), json!({}));
+            let mut task = event(kind, &number.to_string(), json!({}));
             task["delivery"] = json!({"retry": {"max_attempts": max_attempts, "backoff_ms": 0}});
             assert_eq!(self.0.send("boss", &[task]), 202);
         }
@@ -127,6 +131,29 @@ fn a_flow_of_last_attempts_does_not_starve_a_suspect() {
     fleet.submit(5..9, 1);
     fleet.ack(2..4);
     fleet.expect(&mut busy, 4..5, 2);
+}
+
+#[test]
+fn last_attempts_of_another_queue_do_not_starve_a_suspect() {
+    let mut fleet = FleetScript::new(Some(1));
+    let calls = json!({
+        "types": "tool.call.requested", "delivery_mode": "at_least_once", "distribution": "shared", "prefetch": 4
+    });
+    assert_eq!(fleet.0.send("fleet", &[event("subscription.requested", "s", calls)]), 202);
+    let mut busy = fleet.join("busy");
+    fleet.submit(0..2, 3);
+    fleet.ack(0..2);
+    fleet.expect(&mut busy, 0..2, 1);
+    fleet.submit_as("tool.call.requested", 2..3, 1);
+    let crashing = fleet.join("crashing");
+    fleet.submit(3..4, 3);
+    fleet.kill(&crashing);
+    fleet.submit(4..6, 3);
+    fleet.expect(&mut busy, 4..5, 1);
+    fleet.submit_as("tool.call.requested", 6..7, 1);
+    fleet.ack(2..3);
+    fleet.ack(4..5);
+    fleet.expect(&mut busy, 3..4, 2);
 }
 
 #[test]
