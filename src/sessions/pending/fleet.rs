@@ -184,6 +184,8 @@ impl Deliveries {
     /// Makes a leased delivery ready for any worker at once. If it may have started, that uses its attempt.
     pub(crate) fn take_back(&mut self, key: PendingKey, why: Departure, now: Now) {
         self.extend_timeout(key);
+        // The new order shows which tasks are sent while this one waits.
+        let order = self.progress.next_order();
         self.change(key, |entry| {
             let may_have_started = why == Departure::Failure || (why == Departure::Declared && entry.is_started);
             if may_have_started || entry.lease == QueueLease::Unconfirmed || !entry.is_in_flight(now) {
@@ -193,7 +195,7 @@ impl Deliveries {
                 (entry.lease, entry.is_interrupted) = (QueueLease::Ended, true);
             }
             if !entry.is_last() {
-                entry.fails_at = NEVER;
+                (entry.fails_at, entry.order) = (NEVER, order);
             }
         });
     }

@@ -194,13 +194,17 @@ impl Deliveries {
         let suspects = lanes.clone().filter(|(_, _, (lane, _))| lane.risk.is_suspect);
         let reservations = suspects.filter_map(|(subscription, options, (_, ready))| {
             let oldest = *ready.first()?;
+            let since = self.get(PendingKey { sequence: oldest, subscription })?.order;
             // Newer tasks that have taken the suspect's place must not cancel its reservation.
-            let is_older = |(_, key): &&(u64, PendingKey)| key.subscription == subscription && key.sequence < oldest;
+            let is_older = |(order, key): &&(u64, PendingKey)| {
+                key.subscription == subscription && (key.sequence < oldest || *order < since)
+            };
             let has_room = |id: &WorkerId| {
                 let leases = &record(*id).leases;
                 leases.len() < options.prefetch || leases.iter().filter(is_older).count() < options.prefetch
             };
-            let load = |id: &WorkerId| (record(*id).health(), record(*id).count(|_, held| held.is_last));
+            let is_full = |id| !record(id).has_credit(subscription, options.prefetch, total);
+            let load = |id: &WorkerId| (record(*id).health(), is_full(*id), record(*id).count(|_, held| held.is_last));
             Some((oldest, live.clone().filter(has_room).min_by_key(load)?))
         });
         let reserved = reservations.min();

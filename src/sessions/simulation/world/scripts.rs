@@ -24,6 +24,16 @@ impl FleetScript {
         Self(world)
     }
 
+    /// Adds a second queue, whose tasks [`Self::expect`] ignores.
+    fn with_calls(mut self, prefetch: u32) -> Self {
+        let calls = json!({
+            "types": "tool.call.requested", "delivery_mode": "at_least_once", "distribution": "shared",
+            "prefetch": prefetch
+        });
+        assert_eq!(self.0.send("fleet", &[event("subscription.requested", "s", calls)]), 202);
+        self
+    }
+
     fn join(&mut self, name: &str) -> Listener {
         self.0.open_stream(name)
     }
@@ -135,11 +145,7 @@ fn a_flow_of_last_attempts_does_not_starve_a_suspect() {
 
 #[test]
 fn last_attempts_of_another_queue_do_not_starve_a_suspect() {
-    let mut fleet = FleetScript::new(Some(1));
-    let calls = json!({
-        "types": "tool.call.requested", "delivery_mode": "at_least_once", "distribution": "shared", "prefetch": 4
-    });
-    assert_eq!(fleet.0.send("fleet", &[event("subscription.requested", "s", calls)]), 202);
+    let mut fleet = FleetScript::new(Some(1)).with_calls(4);
     let mut busy = fleet.join("busy");
     fleet.submit(0..2, 3);
     fleet.ack(0..2);
@@ -154,6 +160,20 @@ fn last_attempts_of_another_queue_do_not_starve_a_suspect() {
     fleet.ack(2..3);
     fleet.ack(4..5);
     fleet.expect(&mut busy, 3..4, 2);
+}
+
+#[test]
+fn a_suspect_that_waits_for_a_long_task_holds_back_no_other_queue() {
+    let mut fleet = FleetScript::new(Some(8)).with_calls(1);
+    let mut busy = fleet.join("busy");
+    fleet.submit(0..2, 3);
+    fleet.ack(0..2);
+    fleet.expect(&mut busy, 0..2, 1);
+    let crashing = fleet.join("crashing");
+    fleet.submit_as("tool.call.requested", 2..4, 3);
+    fleet.kill(&crashing);
+    fleet.submit(4..9, 1);
+    fleet.expect(&mut busy, 4..9, 1);
 }
 
 #[test]
