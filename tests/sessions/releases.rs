@@ -181,6 +181,7 @@ fn released_workers_that_do_not_resume_run_a_long_task_once_through_three_cuts()
         fs::write(fleet.server.directory().join("worker.py"), worker).unwrap();
         fleet.examples = fleet.server.directory().display().to_string();
         (0..2).for_each(|_| fleet.add_worker());
+        wait_until("the workers connect", || fleet.streams() == 2);
         let tasks = [job(if commit == "282b774" { "long" } else { "checked" })];
         fleet.server.submit(&tasks);
         wait_until("the task starts", || fleet.runs().len() == 1);

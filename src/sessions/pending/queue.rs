@@ -41,7 +41,7 @@ pub(crate) struct DeliveryOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueueLane {
     risk: AttemptRisk,
-    /// The worker that has first choice of these deliveries, because it may still be running them.
+    /// The only worker that may get these deliveries while their leases last, because it may still be running them.
     holder: Option<WorkerId>,
 }
 
@@ -191,7 +191,7 @@ impl Deliveries {
         let lanes = open.flat_map(|(number, queue)| queue.ready.iter().map(|lane| (*number, queue.options, lane)));
         let record = |id| self.fleet.workers.get(&id).unwrap_or(&unknown);
         // A steady flow of last attempts would starve a suspect, so one worker takes none that is newer.
-        let suspects = lanes.clone().filter(|(_, _, (lane, _))| lane.risk.is_suspect);
+        let suspects = lanes.clone().filter(|(_, _, (lane, _))| lane.risk.is_suspect && lane.holder.is_none());
         let reservations = suspects.filter_map(|(subscription, options, (_, ready))| {
             let oldest = *ready.first()?;
             let since = self.get(PendingKey { sequence: oldest, subscription })?.order;
@@ -213,24 +213,23 @@ impl Deliveries {
             if !options.is_shared {
                 return Some((now, true, key, None));
             }
-            holder.is_none_or(|holder| live.clone().any(|id| id == holder)).then_some(())?;
             let previous = self.get(key)?.worker;
             let reserved = reserved.filter(|(oldest, _)| risk.is_last && *oldest < key.sequence).map(|(_, id)| id);
-            let offers = live.clone().filter_map(|id| {
-                let (worker, is_handover) = (record(id), holder != Some(id));
+            let offers = live.clone().filter(|id| holder.is_none_or(|holder| holder == *id)).filter_map(|id| {
+                let worker = record(id);
                 worker.has_credit(subscription, options.prefetch, total).then_some(())?;
                 (reserved != Some(id) || worker.held.is_empty()).then_some(())?;
                 let is_worse = worker.health() != WorkerHealth::Healthy && Some(worker.health()) != *best;
                 let is_failing = risk.is_last && risk.is_retry && worker.health() == WorkerHealth::FailedRepeatedly;
                 let awaited = self.fleet.replacement_due.filter(|_| is_failing).unwrap_or(now);
                 let from = if is_worse { worker.penalty_ends(risk)? } else { awaited }.max(now);
-                let from = from.max(worker.danger_ends(risk, options.prefetch, is_handover)?);
+                let from = from.max(worker.danger_ends(risk, options.prefetch, holder.is_none())?);
                 let is_avoided = previous == Some(id) || (is_worse && (risk.is_retry || risk.is_last));
                 // Suspects stay together, which leaves the other workers free for last attempts.
                 let is_packed = risk.is_suspect && options.prefetch < usize::MAX;
                 let spreads = is_packed && worker.count(|_, held| held.is_suspect) == 0;
-                // The earliest offer wins. Ties go to the holder, and then to the least loaded and longest idle.
-                Some((from, is_handover, is_avoided, spreads, worker.leases.len(), worker.last_order, id))
+                // The earliest offer wins. Ties go to the least loaded and longest idle.
+                Some((from, is_avoided, spreads, worker.leases.len(), worker.last_order, id))
             });
             offers.min().map(|(from, .., id)| (from, holder.is_none(), key, Some(id)))
         });

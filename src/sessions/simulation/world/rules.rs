@@ -45,8 +45,8 @@ struct ModelTask {
     met_unknown_poison: bool,
     /// Its only attempt went to a worker that runs one task, but reports progress and has a larger `prefetch`.
     met_false_prefetch: bool,
-    /// Its worker has restarted under the same name, and it has not been sent since.
-    awaits_resend: bool,
+    /// The worker that has restarted under the same name while it held the task, until the task is sent again.
+    restarted_holder: Option<usize>,
 }
 
 struct RunningTask {
@@ -196,7 +196,7 @@ impl<'a> RuleCheck<'a> {
             task.met_unknown_poison = is_first_poisoning && task.attempt == task.max_attempts;
             task.met_false_prefetch =
                 worker.conduct == Conduct::ExitsAfterOne && worker.is_trusted(task, &self.prefetch);
-            task.awaits_resend = keeps_name && task.attempt < task.max_attempts;
+            task.restarted_holder = (keeps_name && task.attempt < task.max_attempts).then_some(index);
         }
         worker.acks.clear();
         (worker.is_parallel, worker.has_reported) = (false, false);
@@ -271,7 +271,7 @@ impl<'a> RuleCheck<'a> {
                 (task.starts, task.attempt) = (task.starts + 1, delivery["attempt"].as_u64().unwrap());
                 eprintln!("{} ms: {} starts {number}: {task:?}", self.world.clock, worker.name);
                 assert!(task.starts == task.attempt && task.starts <= task.max_attempts && !task.is_done, "rule 2");
-                task.awaits_resend = false;
+                task.restarted_holder = None;
                 let ends_at = self.world.clock + self.world.random.pick(&[3000, 8000, 45_000]);
                 worker.running.push(RunningTask {
                     task: number,
@@ -323,10 +323,11 @@ impl<'a> RuleCheck<'a> {
         let before: Vec<_> = self.tasks.iter().map(|task| task.attempt).collect();
         self.receive();
         ready.retain(|number| self.tasks[*number].attempt == before[*number]);
-        ready.extend((0..self.tasks.len()).filter(|number| self.tasks[*number].awaits_resend));
         let total = *self.prefetch.iter().max().unwrap();
         let mut reserved = None;
-        for worker in self.workers.iter().filter(|worker| !FAULTS.contains(&worker.conduct)) {
+        for (index, worker) in self.workers.iter().enumerate().filter(|(_, one)| !FAULTS.contains(&one.conduct)) {
+            let own = (0..self.tasks.len()).filter(|number| self.tasks[*number].restarted_holder == Some(index));
+            let ready: Vec<_> = ready.iter().copied().chain(own).collect();
             assert!(worker.running.len() <= total);
             assert!(self.prefetch.iter().enumerate().all(|(queue, limit)| self.held(worker, queue) <= *limit));
             let fits = |task: &ModelTask| self.held(worker, task.queue) < self.prefetch[task.queue];

@@ -1,5 +1,6 @@
 //! Scripted fleets on shared queues. Each test states the exact attempts that every worker receives.
 
+use std::iter::repeat;
 use std::ops::Range;
 
 use serde_json::{Value, json};
@@ -177,19 +178,21 @@ fn a_suspect_that_waits_for_a_long_task_holds_back_no_other_queue() {
 }
 
 #[test]
-fn tasks_that_a_restarted_pod_may_not_take_go_to_idle_workers() {
+fn a_restarted_pod_runs_its_last_attempts_one_by_one() {
     let mut fleet = FleetScript::new(Some(8));
     let mut pod = fleet.join("pod");
     fleet.submit(0..8, 2);
     fleet.expect(&mut pod, 0..8, 1);
-    let mut idle = fleet.join("idle");
     let mut pod = fleet.join("pod");
-    fleet.expect(&mut pod, 0..1, 2);
-    fleet.expect(&mut idle, 1..2, 2);
+    for task in 0..8 {
+        fleet.expect(&mut pod, task..task + 1, 2);
+        fleet.ack(task..task + 1);
+        fleet.wait(4);
+    }
 }
 
 #[test]
-fn a_pod_that_restarts_twice_hands_over_the_last_attempt() {
+fn a_pod_that_restarts_twice_gets_new_tasks_and_loses_the_last_attempt_with_its_lease() {
     let mut fleet = FleetScript::new(Some(1));
     let mut pod = fleet.join("pod");
     fleet.submit(0..1, 3);
@@ -198,8 +201,42 @@ fn a_pod_that_restarts_twice_hands_over_the_last_attempt() {
     let mut pod = fleet.join("pod");
     fleet.expect(&mut pod, 0..1, 2);
     let mut pod = fleet.join("pod");
-    fleet.expect_nothing(&mut pod);
+    fleet.wait(590);
+    fleet.submit(1..3, 3);
+    fleet.expect(&mut idle, 1..2, 1);
+    fleet.expect(&mut pod, 2..3, 1);
+    fleet.ack(1..2);
+    fleet.wait(11);
     fleet.expect(&mut idle, 0..1, 3);
+}
+
+/// Workers of earlier releases reconnect without `resume`, so the relay cannot tell their reconnects from restarts.
+#[test]
+fn no_other_worker_gets_a_running_task_after_reconnects_without_resume() {
+    let reports = [json!({}), json!({"worker_id": "worker", "attempt": 1})];
+    let histories = (2..=4).flat_map(|max_attempts| (1..=4).map(move |cuts| (max_attempts, cuts)));
+    for (prefetch, tasks) in [(Some(1), 1), (Some(8), 3), (Some(8), 8), (None, 6)] {
+        for ((max_attempts, cuts), report) in histories.clone().flat_map(|one| repeat(one).zip(&reports)) {
+            eprintln!("prefetch {prefetch:?}, max_attempts {max_attempts}, {cuts} cuts, progress {report}");
+            let mut fleet = FleetScript::new(prefetch);
+            let mut worker = fleet.join("worker");
+            fleet.submit(0..tasks, max_attempts);
+            fleet.expect(&mut worker, 0..tasks, 1);
+            let mut idle = fleet.join("idle");
+            for _ in 0..cuts {
+                let _unseen = fleet.0.machine.disconnect(worker.at);
+                fleet.wait(2);
+                worker = fleet.join("worker");
+            }
+            for _ in 0..4 {
+                fleet.wait(200);
+                fleet.post("task.progress", 0..tasks, report);
+            }
+            fleet.ack(0..tasks);
+            fleet.expect_nothing(&mut idle);
+            assert_eq!(["pending", "dead_letter"].map(|table| fleet.0.store.rows(table)), [0, 0]);
+        }
+    }
 }
 
 #[test]
