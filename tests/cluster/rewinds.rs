@@ -235,15 +235,16 @@ fn a_restore_is_a_gap_on_a_relay_that_was_cut_off_during_the_lost_records() {
 }
 
 #[test]
-fn a_purge_is_a_gap_only_on_relays_that_lack_the_purged_events() {
+fn a_purge_is_a_gap_on_running_and_new_relays() {
     let Some(nats) = Nats::start() else { return };
     let mut running = nats.relay();
     let cursors = cursors_after(&running, 0..2);
-    let purged = publish(&running, 2..4);
+    publish(&running, 2..4);
     nats.request("$JS.API.STREAM.PURGE.AEP_aep", "");
     let new = publish(&running, 4..6);
-    let all = [purged, new.clone()].concat();
-    assert_eq!(CursorStream::resume(&running, "{}", &cursors[1]).replay(), replayed(&[], &all));
+    let has_gap = || !CursorStream::resume(&running, "{}", &cursors[1]).replay().gaps.is_empty();
+    wait_until("the purged events leave memory", has_gap);
+    expect_gaps(&[&running], &cursors, &new);
     assert!(running.term().success());
     expect_gaps(&[&nats.relay()], &cursors, &new);
 }
@@ -268,6 +269,32 @@ fn the_restored_record_gives_a_gap_to_cursors_from_before_the_backup() {
     let new = publish(&relay, 4..6);
     expect_gaps(&[&relay, &nats.relay()], &[cursors, vec![connected.cursor]].concat(), &new);
     assert_eq!(relay.metric("cluster_rejected", ""), 0);
+}
+
+#[test]
+fn a_revoked_cursor_from_before_the_refill_gets_every_event() {
+    let Some(mut nats) = Nats::start() else { return };
+    let mut first = nats.relay();
+    let mut kept = publish(&first, 0..1);
+    let saved = SavedStream::take(&nats, Loss::StoreCopy);
+    let cursors = cursors_after(&first, 1..8);
+    assert!(first.term().success());
+    let end = last_sequence(&nats);
+    saved.put_back(&mut nats, &[]);
+    nats.request("aep.aep.log.c", "aep-cluster restored");
+    let mut second = nats.relay();
+    kept.extend(publish_past(&nats, &second, end));
+    large_events("filler", 0..60, 100_000).chunks(1).for_each(|event| second.publish(event));
+    assert!(second.term().success());
+    for cores in ["1", "2", "3"] {
+        let late =
+            relay(&nats.url(), &[("AEP_BUFFER_BYTES", "1536KiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", cores)]);
+        for cursor in &cursors {
+            let mut stream = CursorStream::resume(&late, r#"{"session":["a","b","c","d"]}"#, cursor);
+            assert_eq!(stream.replay(), replayed(&["unknown-cursor"], &kept), "{cores} cores");
+            assert_eq!(CursorStream::resume(&late, "{}", &stream.cursor).replay(), replayed(&[], &[]));
+        }
+    }
 }
 
 #[test]

@@ -229,9 +229,10 @@ impl StreamCatalog {
     /// Applies a part of a session that was loaded from the arrival number `after` on.
     pub(super) fn verify(&mut self, name: &str, after: u64, chunk: &StreamChunk) {
         let Some(&slot) = self.by_name.get(name).filter(|_| self.is_complete) else { return };
+        let floor = self.floor;
         let is_done = self.update(slot, |session| {
-            session.verify(after, chunk);
-            session.parts(0).iter().all(|part| part.unverified.is_none())
+            session.verify(after, floor, chunk);
+            session.is_verified()
         });
         if is_done == Some(true) {
             self.unverified.remove(&slot);
@@ -253,6 +254,11 @@ impl StreamCatalog {
 
     pub(super) fn is_valid_tag(&self, (tag, highest): UncheckedTag) -> bool {
         self.issuers.valid_tags().any(|(valid, end)| valid == tag && highest < end)
+    }
+
+    /// Returns whether NATS may still have an event that a cursor's entry has passed.
+    pub(super) fn retains_before(&self, entry: u64) -> bool {
+        index_of(entry.saturating_sub(1)) > self.numbering.sequence_of(self.floor)
     }
 
     pub(super) fn horizon(&self) -> LossHorizon {

@@ -27,10 +27,11 @@ use tokio::time::{sleep, timeout};
 
 use super::ClusterContext;
 use crate::engine::service::CoreId;
+use crate::relay::cursor::GapReason;
 use crate::relay::event::Parser;
 use crate::relay::mail::cluster::{ClusterMail, StreamRead};
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::page::{Page, PageRequest};
+use crate::relay::mail::page::{Page, PageItem, PageRequest};
 use crate::relay::mail::progress::PageSource;
 use crate::relay::replay::{ReadOutcome, read_archive};
 use cache::{CACHE_TIME, ChunkCache, PIN_TIME};
@@ -148,6 +149,10 @@ impl StreamArchive {
             ReadOutcome::Reconnect(read.request.requester)
         } else if store.awaits_backfill() {
             ReadOutcome::Missed(read.request)
+        } else if store.rejects_cursor() {
+            let PageRequest { requester, mut memory, .. } = read.request;
+            memory.items.push(PageItem::Gap(GapReason::UnknownCursor));
+            ReadOutcome::Page(Page::new(requester, None, memory))
         } else {
             read_archive(&store, &context.shared, owner, &mut self.parser, read.request)
         };

@@ -85,6 +85,8 @@ pub(super) struct CatalogSession {
     /// The arrival number of the last event that is certainly not a duplicate, and that of the last event of any kind.
     rank: u64,
     last: u64,
+    /// A bound on the arrival numbers of the events that expired unverified, once no part describes them.
+    doubted: u64,
     /// The arrival numbers before and after the last pause in which all of the session's events expired.
     expired_rank: u64,
     revived: u64,
@@ -135,7 +137,7 @@ impl CatalogSession {
     pub(super) fn add(&mut self, event: &Event<'_>, arrival: u64, floor: u64, part_bytes: usize) -> bool {
         let is_first = std::mem::replace(&mut self.last, arrival) <= floor;
         if is_first {
-            (self.expired_rank, self.revived) = (self.rank, arrival);
+            (self.expired_rank, self.revived) = (self.last_expired(floor), arrival);
             (self.attributes, self.is_disordered) = (AttributeSummary::default(), false);
             (self.parts, self.last_part_bytes) = (vec![SessionPart::default()], 0);
             self.recent = RecentFingerprints::default();
@@ -267,9 +269,12 @@ impl CatalogSession {
     }
 
     /// Learns from a part that was loaded from the arrival number `after` on which events are duplicates.
-    pub(super) fn verify(&mut self, after: u64, chunk: &StreamChunk) {
+    pub(super) fn verify(&mut self, after: u64, floor: u64, chunk: &StreamChunk) {
         for part in self.parts.iter_mut().filter(|part| part.after >= after) {
             let Some((first, last)) = part.unverified.filter(|(first, _)| *first <= chunk.until) else { continue };
+            if first <= floor {
+                self.doubted = self.doubted.max(last.min(floor));
+            }
             part.unverified = (last > chunk.until).then_some((chunk.until + 1, last));
             let is_in_range = |arrival: &u64| (first..=last).contains(arrival);
             let known = self.duplicates.len();
@@ -283,6 +288,17 @@ impl CatalogSession {
                 self.ends = Default::default();
             }
         }
+    }
+
+    /// Returns whether every event after the rank is known to be a duplicate, and no earlier one is unverified.
+    pub(super) fn is_verified(&self) -> bool {
+        self.doubted <= self.rank && self.parts.iter().all(|part| part.unverified.is_none())
+    }
+
+    /// Returns a bound on the arrival numbers of the expired events. An unverified event counts, because it may be new.
+    fn last_expired(&self, floor: u64) -> u64 {
+        let unverified = self.parts.iter().filter_map(|part| part.unverified).filter(|(first, _)| *first <= floor);
+        unverified.map(|(_, last)| last).fold(self.rank.max(self.doubted), u64::max).min(floor)
     }
 
     /// Records that the stream may have earlier events of the session.
@@ -337,7 +353,7 @@ impl CatalogSession {
 
     /// Returns whether no event was late or a duplicate.
     pub(super) fn is_regular(&self) -> bool {
-        !self.is_disordered && self.duplicates.is_empty() && self.parts.iter().all(|part| part.unverified.is_none())
+        !self.is_disordered && self.duplicates.is_empty() && self.is_verified()
     }
 
     pub(super) fn is_duplicate(&self, arrival: u64) -> bool {
@@ -358,14 +374,14 @@ impl CatalogSession {
 
     /// Returns the session's facts. They are exact if the first retained part is given, or if no event has expired.
     pub(super) fn facts(&self, floor: u64, first_part: Option<&StreamChunk>) -> SessionFacts {
-        let lost = if self.is_trimmed(floor) { self.rank.min(floor) } else { self.expired_rank };
+        let lost = if self.is_trimmed(floor) { self.last_expired(floor) } else { self.expired_rank };
         let removed = (lost > 0).then(|| {
             let oldest = first_part.and_then(|part| part.events.iter().min_by_key(|event| event.key.arrival()));
             let highest = oldest.map_or(self.highest, |oldest| self.highest_before(oldest));
             let mut expired = self.irregular.iter().take_while(|event| event.arrival <= floor);
             (highest, expired.all(|event| event.is_sequenced || event.highest_before < highest))
         });
-        let marks = Marks::of_stored(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost);
+        let marks = Marks::of_archive(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost);
         let earliest = match first_part {
             Some(part) => part.earliest().or(marks.earliest_to_come()),
             None if self.last <= floor => marks.earliest_to_come(),

@@ -68,6 +68,11 @@ impl<'a> StreamStore<'a> {
         self.unchecked.is_some() && !self.catalog.is_complete()
     }
 
+    /// Returns whether the request's cursor would skip records that a restore may have replaced.
+    pub(super) fn rejects_cursor(&self) -> bool {
+        self.unchecked.is_some_and(|tag| !self.catalog.is_valid_tag(tag) && self.catalog.retains_before(tag.1))
+    }
+
     pub(super) fn into_need(self) -> StreamNeed {
         self.need.into_inner()
     }
@@ -143,7 +148,7 @@ impl<'a> StreamStore<'a> {
         let removed = has_lost.then(|| (lowest.map_or(highest, preceding), true));
         let agent = if part.agent == 0 { known.marks.agent() } else { part.agent };
         let lost = part.holes.last().copied().unwrap_or(0).max(known.marks.evicted_arrival());
-        let marks = Marks::of_stored(lowest.or(highest), highest, removed, agent).with_evicted_arrival(lost);
+        let marks = Marks::of_archive(lowest.or(highest), highest, removed, agent).with_evicted_arrival(lost);
         let earliest = lowest.or(marks.earliest_to_come());
         Some(SessionFacts { marks, earliest, has_uncertain_end: part.has_uncertain_end, ..known })
     }
@@ -208,6 +213,7 @@ fn visit_part(
 impl EventStore for StreamStore<'_> {
     fn horizon(&self) -> LossHorizon {
         let horizon = self.catalog.horizon();
+        // The records that would confirm an old cursor's tag expire too.
         let is_invalid = self.unchecked.is_some_and(|tag| !self.catalog.is_valid_tag(tag));
         LossHorizon { unattributed: if is_invalid { self.until } else { horizon.unattributed }, ..horizon }
     }
@@ -235,8 +241,12 @@ impl EventStore for StreamStore<'_> {
                     let marks = facts.marks;
                     if !marks.has_evicted() && self.began_earlier(&marks) {
                         let removed = Some((marks.lowest_admitted().and_then(preceding), true));
-                        facts.marks =
-                            Marks::of_stored(marks.lowest_admitted(), marks.highest_admitted(), removed, marks.agent());
+                        facts.marks = Marks::of_archive(
+                            marks.lowest_admitted(),
+                            marks.highest_admitted(),
+                            removed,
+                            marks.agent(),
+                        );
                     }
                     facts
                 }))
@@ -251,8 +261,11 @@ impl EventStore for StreamStore<'_> {
         visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
     ) -> StoreResult<()> {
         let floor = self.catalog.floor();
-        let mut lossy = self.catalog.ranked(after + 1..).filter(|(_, session)| session.known_since() <= floor);
-        let _visited_all = lossy.all(|(_, session)| visit(session.name(), &session.facts(floor, None)));
+        let ranked = self.catalog.ranked(after + 1..).map(|(_, session)| session);
+        // An unverified event does not raise its session's rank.
+        let unverified = self.catalog.unverified().filter(|session| session.rank() <= after);
+        let mut lossy = ranked.chain(unverified).filter(|session| session.known_since() <= floor);
+        let _visited_all = lossy.all(|session| visit(session.name(), &session.facts(floor, None)));
         Ok(())
     }
 

@@ -27,7 +27,7 @@ pub(super) fn item_of(place: EventPlace, text: StoredText<'_>) -> KeyedItem<'_> 
 }
 
 pub(super) fn marks_of(session: &StoredSession) -> Marks {
-    let marks = Marks::of_stored(position_of(session.lowest), position_of(session.highest), None, session.agent);
+    let marks = Marks::of_archive(position_of(session.lowest), position_of(session.highest), None, session.agent);
     session.removed.map_or(marks, |(placement, is_unsequenced)| {
         marks.with_evicted(key_of((placement, session.removed_arrival)), !is_unsequenced)
     })

@@ -81,7 +81,7 @@ pub struct Marks {
 impl Marks {
     /// Returns the marks of a session in an archive. `removed` is the highest placement that it has lost, and whether
     /// that was the event's own position.
-    pub(crate) fn of_stored(
+    pub(crate) fn of_archive(
         lowest_admitted: Option<Position>,
         highest_admitted: Option<Position>,
         removed: Option<(Option<Position>, bool)>,

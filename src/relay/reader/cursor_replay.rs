@@ -65,6 +65,16 @@ struct Levelling {
     end: u64,
 }
 
+impl Levelling {
+    /// Returns the levelling that brings every owner's `progress` to at least `end`, if one is needed.
+    fn new(progress: &CoreNumbers, snapshots: &CoreNumbers, end: u64) -> Option<Self> {
+        // A cursor cannot hold entries that are far apart, so very old events are levelled too.
+        let end = snapshots.min().map_or(0, |lowest| lowest.saturating_sub(SPREAD_MAX / 2)).max(end);
+        let level = progress.min().unwrap_or(0);
+        (level < end).then_some(Self { level, pass_length: FIRST_PASS_LENGTH, end })
+    }
+}
+
 impl CursorReplay {
     pub(super) fn new(
         start: &CursorStart,
@@ -131,8 +141,8 @@ impl CursorReplay {
     pub(super) fn note_gap(&mut self, reason: GapReason) {
         let Some(opening) = &mut self.opening else { return };
         if reason == GapReason::UnknownCursor {
-            // The cursor is ahead of an owner, so it does not show which events the consumer has.
-            (opening.gap, opening.point) = (Some(reason), None);
+            // The cursor is ahead of an owner or was revoked, so it does not show which events the consumer has.
+            (opening.gap, opening.point, opening.unchecked) = (Some(reason), None, None);
         }
         opening.gap.get_or_insert(reason);
     }
@@ -162,23 +172,28 @@ impl CursorReplay {
             }
             CursorStart::Start => core.beginning().text(),
             CursorStart::After(cursor) => {
-                // A cursor cannot hold entries that are far apart, so very old events are levelled too.
-                let mut end = snapshots.min().map_or(0, |lowest| lowest.saturating_sub(SPREAD_MAX / 2));
+                let mut end = 0;
                 if point.is_some() {
                     for owner in up_to_date.iter() {
                         self.progress.set(owner, snapshots.get(owner).unwrap_or(0));
                     }
-                    end = if uneven.0.without(*up_to_date).is_empty() { end } else { end.max(uneven.1) };
+                    end = if uneven.0.without(*up_to_date).is_empty() { 0 } else { uneven.1 };
                 } else {
                     self.progress = CoreNumbers::new(self.owners(), 0);
                 }
-                let level = self.progress.min().unwrap_or(0);
-                self.levelling = (level < end).then_some(Levelling { level, pass_length: FIRST_PASS_LENGTH, end });
+                self.levelling = Levelling::new(&self.progress, snapshots, end);
                 cursor.text()
             }
         };
         self.begin_pass(unread);
         Some(text)
+    }
+
+    /// Starts again from the oldest event, because the archive has rejected the cursor.
+    pub(super) fn start_over(&mut self, snapshots: &CoreNumbers, unread: &mut CoreMask) {
+        self.progress = CoreNumbers::new(self.owners(), 0);
+        self.levelling = Levelling::new(&self.progress, snapshots, 0);
+        self.begin_pass(unread);
     }
 
     /// Makes every owner unread for the next levelling pass, or else for the rest of the replay.

@@ -11,7 +11,7 @@ use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::owners::Owners;
-use crate::relay::cursor::LiveCursor;
+use crate::relay::cursor::{GapReason, LiveCursor};
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::{Frames, append_frame, cursor, message};
@@ -167,6 +167,9 @@ impl<'a> PageDelivery<'a> {
             }
             if let (Some(reason), true) = (gap, replay.is_joint) {
                 cursors.note_gap(reason);
+                if reason == GapReason::UnknownCursor {
+                    cursors.start_over(&replay.snapshots, &mut replay.unread);
+                }
             }
         }
         gap_checks

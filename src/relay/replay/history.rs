@@ -152,7 +152,7 @@ impl HistoryReading<'_, '_> {
         let (store, selection, name) = (self.store, self.selection, Arc::clone(&listing.session));
         // Only a store that has the whole session knows which agent began it, and so who else may know of it.
         let needs_only_position =
-            self.limit == 0 && store.session(&name)?.is_none_or(|facts| self.is_revealed(listing, &facts.marks));
+            self.limit == 0 && (store.session(&name)?.is_none() || self.is_revealed(listing, &Marks::default()));
         let need = if needs_only_position { SessionNeed::HighestPosition } else { SessionNeed::Events(None) };
         let Some(marks) = store.open(&name, need)?.map(|facts| facts.marks) else { return Ok(true) };
         if self.limit > 0 {

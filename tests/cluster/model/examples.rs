@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use super::check::events;
 use super::feed::{Feed, Item};
-use super::operation::{Start, Subscription, Transport, View};
+use super::operation::{Start, Subscription, Token, Transport, View};
 use super::store::{Deployment, Settings, Store};
-use crate::cursors::client::{CursorStream, Received};
+use crate::cursors::client::{CursorStream, Received, replayed};
 use crate::support::{Http, Relay, Sse, Ws, event, numbered, query, request, unplaced, wait_until};
 use crate::{after, large_events, replay};
 
@@ -98,6 +98,99 @@ fn a_cache_that_has_only_seen_a_late_event_does_not_hide_higher_positions() {
         deployment.relay.publish(&[event("s", 1).build(), sent[3].clone()]);
         assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent[1..], "{:?}", deployment.store);
     }
+}
+
+/// Memory holds only the end of a stream that has had [`publish_filler`].
+const SMALL_MEMORY: &Settings = &[("AEP_BUFFER_BYTES", 1 << 20), ("AEP_MAX_BODY", 128 << 10), ("AEP_CORES", 1)];
+
+fn publish_filler(relay: &Relay) {
+    large_events("filler", 0..40, 100_000).chunks(1).for_each(|event| relay.publish(event));
+}
+
+/// Waits until a resume from `cursor` gets a gap, and checks that a resume of the session `s` alone gets one too.
+#[track_caller]
+fn expect_gap(relay: &Relay, cursor: &str) {
+    let gaps = |filter| CursorStream::resume(relay, filter, cursor).replay().gaps;
+    wait_until("the cursor gets a gap", || gaps("{}") == ["evicted"]);
+    assert_eq!(gaps(r#"{"session":"s"}"#), ["evicted"]);
+}
+
+/// Only a read of the session could tell such an event from a publisher's retry.
+#[test]
+fn a_very_late_event_that_expires_unread_is_a_gap() {
+    for later in [Vec::new(), numbered("s", 6..7), numbered("s", 100..101)] {
+        let Some(mut deployment) = Deployment::start(Store::Nats, &[]) else { return };
+        let mut sent = numbered("s", 0..100);
+        let late = sent.remove(5);
+        deployment.relay.publish(&sent);
+        let cursor = CursorStream::now(&deployment.relay, "{}").cursor;
+        deployment.relay.publish(&[late]);
+        deployment.next_day();
+        deployment.relay.publish(&later);
+        deployment.next_day();
+        wait_until("the session expires", || replay(&deployment.relay, "all").len() <= later.len());
+        expect_gap(&deployment.relay, &cursor);
+    }
+}
+
+#[test]
+fn expiry_is_a_gap_in_a_session_that_a_restarted_relay_has_refilled_in_part() {
+    let Some(mut deployment) = Deployment::start(Store::Nats, SMALL_MEMORY) else { return };
+    deployment.relay.publish(&numbered("s", 0..3));
+    publish_filler(&deployment.relay);
+    let cursor = CursorStream::now(&deployment.relay, "{}").cursor;
+    deployment.relay.publish(&[event("s", 3).build(), unplaced("attention.routed", "s").build()]);
+    deployment.restart(SMALL_MEMORY);
+    // This list waits for the index, and reads nothing of `s`.
+    history(&deployment.relay, &[("filter", r#"{"session":["filler","absent"]}"#)]);
+    deployment.next_day();
+    deployment.next_day();
+    wait_until("the sessions expire", || deployment.relay.count("sessions") == 0);
+    expect_gap(&deployment.relay, &cursor);
+}
+
+#[test]
+fn a_cache_does_not_reveal_the_position_of_a_session_that_another_agent_began() {
+    for mut deployment in durable(SMALL_MEMORY) {
+        deployment.relay.publish(&[event("s", 0).agent("tester").build()]);
+        publish_filler(&deployment.relay);
+        deployment.restart(SMALL_MEMORY);
+        deployment.relay.publish(&[event("s", 1).agent("coder").build(), event("s", 2).agent("tester").build()]);
+        let last = |token: Token| {
+            let target = query("/history", &[("session", "s"), ("limit", "0"), ("access_token", &token.secret())]);
+            Http::exchange(&deployment.relay, request("GET", &target, &[], b"")).1.json()["last"].take()
+        };
+        assert_eq!(last(Token::Agent), Value::Null, "{:?}", deployment.store);
+        assert_eq!(last(Token::Main)["seq"], 2);
+    }
+}
+
+#[test]
+fn a_live_replay_of_all_sessions_reads_only_memory_in_a_cluster() {
+    let Some(Deployment { relay, .. }) = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 2)]) else { return };
+    let sent = numbered("s", 0..7);
+    relay.publish(&sent[..6]);
+    let mut consumer = Sse::subscribe(relay, &[("from", "all")]);
+    consumer.expect(&sent[4..6]);
+    relay.publish(&sent[6..]);
+    consumer.expect(&sent[6..]);
+    assert_eq!(relay.metric("cluster_cold_reads", ""), 0);
+    assert_eq!(replay(relay, "all"), sent);
+}
+
+#[test]
+fn consumers_that_resume_from_about_the_same_place_share_one_read_from_nats() {
+    let Some(Deployment { relay, .. }) = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 1)]) else { return };
+    let sent = numbered("s", 0..30);
+    let mut cursors = Vec::new();
+    for event in sent.chunks(1) {
+        cursors.push(CursorStream::now(relay, "{}").cursor);
+        relay.publish(event);
+    }
+    for (first, cursor) in cursors[..20].iter().enumerate() {
+        assert_eq!(CursorStream::resume(relay, "{}", cursor).replay(), replayed(&[], &sent[first..]));
+    }
+    assert_eq!(relay.metric("cluster_cold_reads", ""), 1);
 }
 
 #[test]
