@@ -265,6 +265,7 @@ fn an_expired_session_keeps_its_position_and_only_its_consumers_get_a_notice() {
     relay.publish(&numbered("s", 0..3));
     wait_until("the events are removed", || relay.metric("history_events_removed", "age") == 4);
     wait_until("the removal is logged", || relay.stderr().contains("because they were older than AEP_HISTORY_AGE"));
+    wait_until("the events leave memory", || relay.count("sessions") == 0);
     for _restart in 0..2 {
         assert_eq!(relay.get("/history?session=s&limit=0").json()["last"], json!({"epoch": 0, "seq": 2}));
         for (session, gaps) in [("s", &["evicted"][..]), ("earlier", &[]), ("unknown", &[])] {

@@ -127,6 +127,12 @@ impl HistoryDatabase {
 
     /// Adjusts the segments to a clock that has jumped, and to a lowered age limit.
     pub(super) fn correct_segment_times(&mut self, now_ms: u64) -> HistoryResult<()> {
+        if self.clock_ms.is_none() && self.segments.values().any(|own| own.is_in_future(now_ms, self.limits)) {
+            tracing::warn!(
+                "the history has events that were stored in the future, so the clock was wrong then or is wrong now; \
+                 they and all later events age only while the relay runs, until the clock reaches them or they expire"
+            );
+        }
         let step_ms = self.clock_ms.replace(now_ms).and_then(|previous| now_ms.checked_sub(previous));
         let step_ms = step_ms.filter(|step_ms| *step_ms <= CLOCK_STEP_MS_MAX).unwrap_or(0);
         let (interval_ms, mut changed) = (self.limits.segment_ms().min(UNSAVED_MS_MAX), Vec::new());

@@ -37,7 +37,8 @@ impl HistoryDatabase {
         self.refresh()?;
         if self.is_erasing() {
             // An expired segment may hold events of an erased session, and the labels must be released before a scrub.
-            if self.scrub.is_some() || !(self.delete_expired()? || self.overwrite_some()?) {
+            // Overwriting comes first, because a full history under load nearly always has an expired segment.
+            if self.scrub.is_some() || !(self.overwrite_some()? || self.delete_expired()?) {
                 self.remove(Self::scrub_some)?;
                 self.finished_scrubs += u64::from(self.scrub.is_none());
             }

@@ -53,6 +53,18 @@ fn an_erasure_reaches_expired_events_and_names_that_another_erasure_has_copied()
 }
 
 #[test]
+fn an_erasure_overwrites_its_events_while_expired_ones_wait_to_be_deleted() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    (0..100).for_each(|seq| _ = append(&mut database, "old", seq, &"x".repeat(3000), 0).unwrap());
+    append(&mut database, "secret-name", 0, "secret-text", 5000).unwrap();
+    database.expire_by_age(7000).unwrap();
+    assert_eq!(database.begin_erasure("secret-name"), Ok(true));
+    assert_eq!(database.remove_some(), Ok(true));
+    assert_eq!(database.take_removed(RemovalCause::Erasure).events, 1);
+    assert!(database.has_expired_rows());
+}
+
+#[test]
 fn no_step_of_a_removal_writes_much() {
     for cause in [RemovalCause::Age, RemovalCause::Erasure] {
         let directory = TemporaryDirectory::new();
