@@ -1,7 +1,7 @@
 //! Replays events to a connection in batches (pages), from one core after another.
 //!
 //! Once a core's last page has arrived, its events are delivered live. The queried core keeps no state for the reader:
-//! a cursor (`C`) travels with each request and returns, advanced, with each page but the last. The protocol defines
+//! the progress (`C`) travels with each request and returns, advanced, with each page but the last. The protocol defines
 //! the pages and live delivery.
 //!
 //! Invariants: at most one page is outstanding. A core's next page is requested only after the write queue has emptied.
@@ -15,7 +15,7 @@ use crate::engine::service::CoreId;
 /// The next step of a replay.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PageStep<C> {
-    /// Request the page at this cursor from this core.
+    /// Request the page for this progress from this core.
     Ask(CoreId, C),
     /// A page is outstanding, or the write queue has not emptied.
     Wait,
@@ -26,7 +26,7 @@ pub enum PageStep<C> {
 /// The progress of one replay.
 #[derive(Debug)]
 pub struct Paging<C> {
-    /// The unfinished cores. The first is being read, and its cursor is `None` while a page is outstanding.
+    /// The unfinished cores. The first is being read, and its progress is `None` while a page is outstanding.
     cores: VecDeque<(CoreId, Option<C>)>,
     /// Whether the next request must wait for the write queue to empty.
     awaits_drain: bool,
@@ -34,25 +34,25 @@ pub struct Paging<C> {
 
 impl<C> Paging<C> {
     pub fn new(cores: impl IntoIterator<Item = (CoreId, C)>) -> Self {
-        Self { cores: cores.into_iter().map(|(core, cursor)| (core, Some(cursor))).collect(), awaits_drain: false }
+        Self { cores: cores.into_iter().map(|(core, progress)| (core, Some(progress))).collect(), awaits_drain: false }
     }
 
     /// Adds a core, which is read after the others.
-    pub(crate) fn push(&mut self, core: CoreId, cursor: C) {
-        self.cores.push_back((core, Some(cursor)));
+    pub(crate) fn push(&mut self, core: CoreId, progress: C) {
+        self.cores.push_back((core, Some(progress)));
     }
 
     /// Adds a core, which is read before the others. No page may be outstanding.
-    pub(crate) fn push_first(&mut self, core: CoreId, cursor: C) {
+    pub(crate) fn push_first(&mut self, core: CoreId, progress: C) {
         if self.cores.is_empty() {
             self.cores.reserve_exact(1);
         }
-        self.cores.push_front((core, Some(cursor)));
+        self.cores.push_front((core, Some(progress)));
     }
 
     /// Returns whether [`Paging::go_on`] would request a page.
     pub(crate) fn is_due(&self) -> bool {
-        !self.awaits_drain && self.cores.front().is_some_and(|(_, cursor)| cursor.is_some())
+        !self.awaits_drain && self.cores.front().is_some_and(|(_, progress)| progress.is_some())
     }
 
     /// Returns how many cores the queue has allocated memory for.
@@ -77,8 +77,8 @@ impl<C> Paging<C> {
         footprint::allocation(cores * size_of::<(CoreId, Option<C>)>())
     }
 
-    /// Returns a core's cursor, unless the core is finished or its page is outstanding.
-    pub fn cursor_mut(&mut self, core: CoreId) -> Option<&mut C> {
+    /// Returns a core's progress, unless the core is finished or its page is outstanding.
+    pub fn progress_mut(&mut self, core: CoreId) -> Option<&mut C> {
         self.cores.iter_mut().find(|(other, _)| *other == core)?.1.as_mut()
     }
 
@@ -88,7 +88,7 @@ impl<C> Paging<C> {
             return PageStep::Wait;
         }
         match self.cores.front_mut() {
-            Some((core, cursor)) => cursor.take().map_or(PageStep::Wait, |cursor| PageStep::Ask(*core, cursor)),
+            Some((core, progress)) => progress.take().map_or(PageStep::Wait, |progress| PageStep::Ask(*core, progress)),
             None => PageStep::Over,
         }
     }
@@ -98,10 +98,10 @@ impl<C> Paging<C> {
     /// Returns true if its core has more pages, which must wait for [`Paging::drained`]. Otherwise that core is live,
     /// and the replay moves to the next core.
     pub fn on_page(&mut self, next: Option<C>) -> bool {
-        let Some((_, cursor)) = self.cores.front_mut() else { return false };
-        debug_assert!(cursor.is_none(), "a page arrived that was not requested");
+        let Some((_, progress)) = self.cores.front_mut() else { return false };
+        debug_assert!(progress.is_none(), "a page arrived that was not requested");
         self.awaits_drain = next.is_some();
-        *cursor = next;
+        *progress = next;
         if !self.awaits_drain {
             self.cores.pop_front();
         }
@@ -151,18 +151,18 @@ mod tests {
     }
 
     #[test]
-    fn cursor_is_accessible_unless_its_page_is_outstanding() {
+    fn progress_is_accessible_unless_its_page_is_outstanding() {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
-        *paging.cursor_mut(TWO).unwrap() = 'y';
-        *paging.cursor_mut(ONE).unwrap() = 'b';
+        *paging.progress_mut(TWO).unwrap() = 'y';
+        *paging.progress_mut(ONE).unwrap() = 'b';
         assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'b'));
-        assert_eq!(paging.cursor_mut(ONE), None);
+        assert_eq!(paging.progress_mut(ONE), None);
         paging.on_page(Some('c'));
-        assert_eq!(paging.cursor_mut(ONE), Some(&mut 'c'));
+        assert_eq!(paging.progress_mut(ONE), Some(&mut 'c'));
         paging.drained();
         assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'c'));
         paging.on_page(None);
-        assert_eq!(paging.cursor_mut(ONE), None);
+        assert_eq!(paging.progress_mut(ONE), None);
         assert_eq!(paging.go_on(), PageStep::Ask(TWO, 'y'));
     }
 

@@ -174,7 +174,7 @@ pub(crate) type UncheckedTag = (u16, u64);
 
 /// An earlier process whose events are in the stored history.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StoredProcess {
+pub(crate) struct ArchivedProcess {
     pub(crate) id: u64,
     pub(crate) owners: Owners,
     /// The history lacks the process's events above this arrival number, as after a power failure.
@@ -183,7 +183,7 @@ pub(crate) struct StoredProcess {
     pub(crate) is_imported: bool,
 }
 
-impl StoredProcess {
+impl ArchivedProcess {
     /// Returns the id of the cursors whose entries are arrival numbers of the stored history.
     fn current_id(self) -> u64 {
         self.id ^ u64::from(self.is_imported)
@@ -207,7 +207,7 @@ pub struct CursorTimeline {
     /// The ids and owners of earlier processes, oldest first.
     predecessors: Vec<(u64, Owners)>,
     /// The earlier processes of a stored history, which take the place of `predecessors`.
-    stored: Vec<StoredProcess>,
+    archived: Vec<ArchivedProcess>,
     /// Whether other relays, with any number of cores, use the same id and the same keys for their owners.
     is_shared: bool,
     /// Whether the disk or NATS holds the events, with arrival numbers that are unique across owners.
@@ -227,7 +227,7 @@ impl CursorTimeline {
             id,
             owners,
             predecessors: Vec::new(),
-            stored: Vec::new(),
+            archived: Vec::new(),
             is_shared: false,
             has_archive: false,
             offset: 0,
@@ -255,15 +255,15 @@ impl CursorTimeline {
     }
 
     /// Returns this timeline as the continuation of a stored history.
-    pub(crate) fn continuing_stored(&self, stored: Vec<StoredProcess>) -> Self {
-        Self { stored, has_archive: true, ..self.clone() }
+    pub(crate) fn continuing_archive(&self, archived: Vec<ArchivedProcess>) -> Self {
+        Self { archived, has_archive: true, ..self.clone() }
     }
 
     /// Returns `start`, with a cursor from an imported snapshot replaced by its equivalent in the stored history.
     pub(crate) fn translated(&self, start: &CursorStart) -> CursorStart {
         let CursorStart::After(cursor) = start else { return start.clone() };
         let (id, _) = split_tag(cursor.timeline);
-        let Some(process) = self.stored.iter().find(|process| process.is_imported && process.id == id) else {
+        let Some(process) = self.archived.iter().find(|process| process.is_imported && process.id == id) else {
             return start.clone();
         };
         let arrivals = cursor.arrivals.iter().map(|entry| imported_range(*entry).1).collect();
@@ -313,7 +313,9 @@ impl CursorTimeline {
         let (timeline, tag) = split_tag(cursor.timeline);
         let (owners, end) = match self.processes().find(|(id, _)| *id == timeline) {
             Some((_, owners)) => (owners, u64::MAX),
-            None => self.stored.iter().rfind(|stored| stored.current_id() == timeline).map(|at| (at.owners, at.end))?,
+            None => {
+                self.archived.iter().rfind(|process| process.current_id() == timeline).map(|at| (at.owners, at.end))?
+            }
         };
         if !self.is_shared && owners.cores() != cores {
             return None;

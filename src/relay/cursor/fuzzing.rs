@@ -1,6 +1,6 @@
 //! The `cursor` fuzz target. The first line is a cursor. Each later pair of bytes advances one of its entries.
 
-use super::{CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StoredProcess, StreamCursor, split_tag};
+use super::{ArchivedProcess, CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StreamCursor, split_tag};
 use crate::engine::service::CoreId;
 use crate::protocol::owners::Owners;
 
@@ -38,9 +38,9 @@ fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
     assert_eq!(resume(later.continuing(vec![(id, owners)])), (entry, false));
 
     let end = 1 << 20;
-    let stored = |is_imported| later.continuing_stored(vec![StoredProcess { id, owners, end, is_imported }]);
-    assert_eq!(resume(stored(false)), (entry.min(end), cursor.arrivals.iter().any(|entry| *entry > end)));
-    assert!((entry.min(end)..=end).contains(&resume(stored(true)).0));
+    let archived = |is_imported| later.continuing_archive(vec![ArchivedProcess { id, owners, end, is_imported }]);
+    assert_eq!(resume(archived(false)), (entry.min(end), cursor.arrivals.iter().any(|entry| *entry > end)));
+    assert!((entry.min(end)..=end).contains(&resume(archived(true)).0));
 }
 
 /// Compares the text that is updated in place with the entries that it stands for.

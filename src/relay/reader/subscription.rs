@@ -468,7 +468,7 @@ impl Subscription {
         let Stage::Registering { waiting, replay } = &mut self.stage else { return false };
         waiting.remove(owner);
         if let Some(replay) = replay {
-            if let Some(progress) = replay.paging.cursor_mut(owner) {
+            if let Some(progress) = replay.paging.progress_mut(owner) {
                 progress.until = arrival;
             }
             replay.snapshots.set(owner, arrival);
