@@ -1,8 +1,8 @@
 //! Replays events to a connection in batches (pages), from one core after another.
 //!
 //! Once a core's last page has arrived, its events are delivered live. The queried core keeps no state for the reader:
-//! the progress (`C`) travels with each request and returns, advanced, with each page but the last. The protocol defines
-//! the pages and live delivery.
+//! the progress (`C`) travels with each request and returns, advanced, with each page but the last. The protocol
+//! defines the pages and live delivery.
 //!
 //! Invariants: at most one page is outstanding. A core's next page is requested only after the write queue has emptied.
 //! Cores are read in order, each to its end, unless the protocol rotates them.
