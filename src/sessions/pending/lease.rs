@@ -151,7 +151,7 @@ impl Deliveries {
     }
 
     /// Restarts the ack timeouts of the deliveries that a progress event names, and of those that wait behind them on
-    /// the same stream. If a worker names an attempt that it has lost, all its deliveries wait behind that.
+    /// the same stream. If a worker names an attempt that is not the current one, all its deliveries wait behind that.
     pub(crate) fn renew(&mut self, report: ProgressReport<'_>, now: Now) -> LeaseRenewal {
         let ProgressReport { causation_id, task_id, .. } = report;
         let mut keys: Vec<_> = causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_of(id)).collect();
@@ -171,8 +171,10 @@ impl Deliveries {
                         entry.confirm();
                         entry.is_started |= is_unambiguous;
                     }
-                    let order = earliest.entry(entry.worker).or_insert(entry.order);
-                    *order = entry.order.min(*order);
+                    let is_earlier =
+                        own.flatten().is_some() && report.attempt.is_some_and(|one| one < entry.attempts());
+                    let sent = if is_earlier { 0 } else { entry.order };
+                    earliest.entry(entry.worker).and_modify(|order| *order = sent.min(*order)).or_insert(sent);
                 });
                 if let Some(worker) = own.flatten() {
                     self.note_progress(worker, key, report.attempt, now);

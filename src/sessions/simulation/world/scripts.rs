@@ -239,6 +239,33 @@ fn no_other_worker_gets_a_running_task_after_reconnects_without_resume() {
     }
 }
 
+/// The worker runs one task at a time, so it reports progress only on the first.
+#[test]
+fn tasks_that_wait_in_a_worker_stay_there_after_reconnects_without_resume() {
+    for (max_attempts, cuts) in (1..=4).flat_map(|max_attempts| (1..=4).map(move |cuts| (max_attempts, cuts))) {
+        eprintln!("max_attempts {max_attempts}, {cuts} cuts");
+        let report = json!({"worker_id": "worker", "attempt": 1});
+        let mut fleet = FleetScript::new(Some(4));
+        let mut worker = fleet.join("worker");
+        fleet.submit(0..4, max_attempts);
+        fleet.post("task.progress", 0..1, &report);
+        fleet.expect(&mut worker, 0..4, 1);
+        let mut idle = fleet.join("idle");
+        for _ in 0..cuts {
+            let _unseen = fleet.0.machine.disconnect(worker.at);
+            fleet.wait(2);
+            worker = fleet.join("worker");
+        }
+        for _ in 0..4 {
+            fleet.wait(200);
+            fleet.post("task.progress", 0..1, &report);
+        }
+        fleet.ack(0..4);
+        fleet.expect_nothing(&mut idle);
+        assert_eq!(["pending", "dead_letter"].map(|table| fleet.0.store.rows(table)), [0, 0]);
+    }
+}
+
 #[test]
 fn progress_on_an_earlier_attempt_shows_that_a_reconnect_was_no_crash() {
     let mut fleet = FleetScript::new(Some(1));
