@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::cursors::client::{CursorStream, Received, replayed};
 use crate::nats::{Nats, relay};
-use crate::support::{Relay, wait_until};
+use crate::support::{Relay, Ws, wait_until};
 use crate::{events, is_ready, large_events};
 
 const SESSIONS: [&str; 4] = ["a", "b", "c", "d"];
@@ -293,7 +293,18 @@ fn a_revoked_cursor_from_before_the_refill_gets_every_event() {
             let mut stream = CursorStream::resume(&late, r#"{"session":["a","b","c","d"]}"#, cursor);
             assert_eq!(stream.replay(), replayed(&["unknown-cursor"], &kept), "{cores} cores");
             assert_eq!(CursorStream::resume(&late, "{}", &stream.cursor).replay(), replayed(&[], &[]));
+            expect_each_event_once_for_two_subscriptions(&late, cursor, kept.len());
         }
+    }
+}
+
+/// Resumes two equal subscriptions of one WebSocket from the same cursor.
+fn expect_each_event_once_for_two_subscriptions(relay: &Relay, cursor: &str, events: usize) {
+    let mut client = Ws::hello(relay, "consumer", "twice");
+    for (id, expected) in [("first", events), ("second", 0)] {
+        client.subscribe(id, &format!(r#""filter":{{"session":["a","b","c","d"]}},"cursor":"{cursor}""#));
+        let replay = std::iter::repeat_with(|| client.json()).take_while(|message| message["live"] != true);
+        assert_eq!(replay.filter(|message| message["seq"].is_u64()).count(), expected, "{id}");
     }
 }
 

@@ -86,7 +86,7 @@ pub(super) struct CatalogSession {
     rank: u64,
     last: u64,
     /// A bound on the arrival numbers of the events that expired unverified, once no part describes them.
-    doubted: u64,
+    last_unverified_expired: u64,
     /// The arrival numbers before and after the last pause in which all of the session's events expired.
     expired_rank: u64,
     revived: u64,
@@ -273,7 +273,7 @@ impl CatalogSession {
         for part in self.parts.iter_mut().filter(|part| part.after >= after) {
             let Some((first, last)) = part.unverified.filter(|(first, _)| *first <= chunk.until) else { continue };
             if first <= floor {
-                self.doubted = self.doubted.max(last.min(floor));
+                self.last_unverified_expired = self.last_unverified_expired.max(last.min(floor));
             }
             part.unverified = (last > chunk.until).then_some((chunk.until + 1, last));
             let is_in_range = |arrival: &u64| (first..=last).contains(arrival);
@@ -290,15 +290,15 @@ impl CatalogSession {
         }
     }
 
-    /// Returns whether every event after the rank is known to be a duplicate, and no earlier one is unverified.
+    /// Returns whether every event after the rank is known to be a duplicate, and no retained event is unverified.
     pub(super) fn is_verified(&self) -> bool {
-        self.doubted <= self.rank && self.parts.iter().all(|part| part.unverified.is_none())
+        self.last_unverified_expired <= self.rank && self.parts.iter().all(|part| part.unverified.is_none())
     }
 
     /// Returns a bound on the arrival numbers of the expired events. An unverified event counts, because it may be new.
     fn last_expired(&self, floor: u64) -> u64 {
         let unverified = self.parts.iter().filter_map(|part| part.unverified).filter(|(first, _)| *first <= floor);
-        unverified.map(|(_, last)| last).fold(self.rank.max(self.doubted), u64::max).min(floor)
+        unverified.map(|(_, last)| last).fold(self.rank.max(self.last_unverified_expired), u64::max).min(floor)
     }
 
     /// Records that the stream may have earlier events of the session.

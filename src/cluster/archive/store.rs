@@ -213,7 +213,7 @@ fn visit_part(
 impl EventStore for StreamStore<'_> {
     fn horizon(&self) -> LossHorizon {
         let horizon = self.catalog.horizon();
-        // The records that would confirm an old cursor's tag expire too.
+        // An unconfirmed tag here belongs to a cursor that precedes every retained record, so any event may be lost.
         let is_invalid = self.unchecked.is_some_and(|tag| !self.catalog.is_valid_tag(tag));
         LossHorizon { unattributed: if is_invalid { self.until } else { horizon.unattributed }, ..horizon }
     }

@@ -158,8 +158,8 @@ impl<'a> PageDelivery<'a> {
             }
         }
         self.push();
-        let replay = self.consumers.subscriptions_mut().get_mut(self.sub).and_then(Subscription::replay_mut);
-        if let Some(replay) = replay
+        if let Some(subscription) = self.consumers.subscriptions_mut().get_mut(self.sub)
+            && let Some(replay) = subscription.replay_mut()
             && let Some(cursors) = &mut replay.cursors
         {
             for (owner, until) in &self.scope {
@@ -169,6 +169,7 @@ impl<'a> PageDelivery<'a> {
                 cursors.note_gap(reason);
                 if reason == GapReason::UnknownCursor {
                     cursors.start_over(&replay.snapshots, &mut replay.unread);
+                    subscription.note_full_replay();
                 }
             }
         }

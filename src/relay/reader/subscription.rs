@@ -393,6 +393,16 @@ impl Subscription {
     pub(super) fn note_gap(&mut self, reason: GapReason) {
         if let Some(cursors) = self.registering_cursors() {
             cursors.note_gap(reason);
+            if reason == GapReason::UnknownCursor {
+                self.note_full_replay();
+            }
+        }
+    }
+
+    /// Records that the replay reads every event, because the cursor that it should have continued was rejected.
+    pub(super) fn note_full_replay(&mut self) {
+        if let Some(covered) = &mut self.covered {
+            covered.past = ReplayedEvents::Everything;
         }
     }
 

@@ -78,7 +78,8 @@ const INDEXES: &str = "
     DROP INDEX session_by_last_arrival;
     ALTER TABLE session RENAME TO old_session;
     CREATE TABLE name (id INTEGER PRIMARY KEY, name TEXT NOT NULL) STRICT;
-    CREATE TABLE name_order (id INTEGER NOT NULL, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;
+    -- With NOT NULL on this id, the integrity check of SQLite 3.40 reports false errors.
+    CREATE TABLE name_order (id INTEGER, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;
     CREATE TABLE session (
         id INTEGER PRIMARY KEY,
         agent INTEGER NOT NULL,

@@ -69,7 +69,7 @@ impl HistoryDatabase {
                      INSERT INTO label SELECT * FROM remaining;
                      DROP TABLE remaining;
                      CREATE TABLE new_name (id INTEGER PRIMARY KEY, name TEXT NOT NULL) STRICT;
-                     CREATE TABLE new_name_order (id INTEGER NOT NULL, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;",
+                     CREATE TABLE new_name_order (id INTEGER, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;",
                 )?;
                 (self.scrub, self.needs_scrub) = (Some(ScrubStage::Copying), false);
             }
