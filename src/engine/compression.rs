@@ -27,6 +27,7 @@ use self::stream::{LoggedPiece, SharedStream, SharedStreams, StreamKey};
 use crate::base::time::Now;
 use crate::engine::blocks::Blocks;
 use crate::engine::write_queue::{FrontOrigin, WriteQueue};
+use crate::limits::core_settings::CoreSettings;
 use crate::wire::deflate::{Coding, GzipChecksum, PIECE_BYTES_MAX, PieceEncoder, PieceInput, PieceSummary};
 use crate::wire::websocket::frame;
 
@@ -164,9 +165,9 @@ enum SharedStep {
 }
 
 impl Compressors {
-    /// Allows `compressors_max` shared streams to have a compressor at a time.
-    pub(super) fn new(compressors_max: usize) -> Self {
-        Self { streams: SharedStreams::new(compressors_max), ..Self::default() }
+    pub(super) fn new(settings: &CoreSettings) -> Self {
+        let streams = SharedStreams::new(settings.compressors_max);
+        Self { streams, long_frames: LongFrames::new(settings.long_frames_bytes_max), ..Self::default() }
     }
 
     /// Renews the limits on the work of one flush.

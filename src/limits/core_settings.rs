@@ -13,8 +13,7 @@ use super::{Limits, MemoryBudget};
 const COMPRESSOR_BYTES: usize = 704 << 10;
 /// The memory that each core needs for compression without history: a compressor, a cache and buffers.
 const CORE_COMPRESSION_BYTES: usize = 2 << 20;
-/// The memory that each core may use for the compressed frames of long WebSocket messages. A message that does not fit
-/// is sent uncompressed.
+/// The default of [`CoreSettings::long_frames_bytes_max`].
 pub(crate) const LONG_FRAMES_BYTES_MAX: usize = 8 << 20;
 /// The compression state of one connection. Compressed output that the socket has not accepted counts as backlog
 /// instead.
@@ -32,6 +31,9 @@ pub struct CoreSettings {
     pub(crate) compression: bool,
     /// Shared compressors per core. Further groups of consumers get events compressed without history.
     pub(crate) compressors_max: usize,
+    /// The memory that each core may use for the compressed frames of long WebSocket messages. A message that does not
+    /// fit in half of it is sent uncompressed.
+    pub(crate) long_frames_bytes_max: usize,
     /// The shortest time between two writes of events to one consumer of the activity relay.
     pub(crate) write_delay: Duration,
     /// A tracked event that is posted again within this time is delivered only once. Zero disables deduplication.
@@ -48,6 +50,7 @@ impl Default for CoreSettings {
             history: false,
             compression: false,
             compressors_max: 32,
+            long_frames_bytes_max: LONG_FRAMES_BYTES_MAX,
             write_delay: Duration::ZERO,
             session_dedup_window: Duration::from_secs(120),
             session_dedup_bytes_max: 64 << 20,
@@ -60,6 +63,19 @@ impl CoreSettings {
     pub(crate) fn defaults() -> &'static Self {
         static DEFAULTS: LazyLock<CoreSettings> = LazyLock::new(CoreSettings::default);
         &DEFAULTS
+    }
+
+    /// Lowers the limits of compression in proportion, until one core needs at most `bytes` or has one compressor left.
+    pub(crate) fn with_compression_within(self, bytes: usize) -> Self {
+        let wanted = self.compression_bytes() - CORE_COMPRESSION_BYTES;
+        let allowed = bytes.saturating_sub(CORE_COMPRESSION_BYTES).min(wanted);
+        let compressors_max = (self.compressors_max * allowed / wanted).max(1);
+        Self { compressors_max, long_frames_bytes_max: self.long_frames_bytes_max * allowed / wanted, ..self }
+    }
+
+    /// Returns the most memory that one core uses for compression.
+    const fn compression_bytes(&self) -> usize {
+        CORE_COMPRESSION_BYTES + self.long_frames_bytes_max + COMPRESSOR_BYTES * self.compressors_max
     }
 }
 
@@ -75,8 +91,7 @@ impl AllLimits {
     pub(crate) fn memory_budget(&self, cores: usize) -> MemoryBudget {
         let mut budget = self.released.memory_budget(cores);
         if self.core.compression {
-            let per_core =
-                CORE_COMPRESSION_BYTES + LONG_FRAMES_BYTES_MAX + COMPRESSOR_BYTES * self.core.compressors_max;
+            let per_core = self.core.compression_bytes();
             let connections = COMPRESSED_CONNECTION_BYTES * self.released.connections_max;
             budget.items.push(("compression", per_core.saturating_mul(cores).saturating_add(connections)));
         }

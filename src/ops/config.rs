@@ -21,6 +21,7 @@ pub(crate) mod files;
 #[cfg(feature = "client")]
 mod generate;
 mod listed;
+mod memory;
 #[cfg(feature = "client")]
 mod operator;
 mod reload;
@@ -69,7 +70,7 @@ pub use table::{command_line::documented_command, example_file};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::core_settings::{AllLimits, CoreSettings};
-use crate::limits::{self, DeviceLimits, Limits, MemoryBudget};
+use crate::limits::{self, Limits, MemoryBudget};
 use crate::ops::auth::Token;
 use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
@@ -82,19 +83,12 @@ use failover::{FailoverSettings, SESSION_DATABASE};
 use files::{FileReader, ReadFiles};
 use setting::{Setting, Settings};
 use table::history::{HISTORY, HistorySettings};
-use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_limit_rows, rows};
+use table::{DEVICES, SESSIONS, rows};
 use unknown::UnknownVariables;
 
 const PORT_DEFAULT: u16 = 8787;
-/// The resolution at which defaults are scaled to fit the memory budget.
-const SHARES: usize = 1 << 10;
-/// The defaults of the total memory limits and of the connection limit are multiplied by the memory budget divided by
-/// this, rounded down. They then take about half of the budget.
-const GROWTH_BYTES: usize = 8 << 30;
 /// The relay warns if the descriptor limit allows fewer connections.
 const FEW_CONNECTIONS: usize = 1000;
-/// The default connection limit, if the descriptor limit allows it.
-const CONNECTIONS_DEFAULT: usize = 100_000;
 
 /// Looks up an environment variable.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
@@ -318,7 +312,7 @@ impl Config {
         let port = settings.port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
             admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
-        let (limits, memory, is_scaled) = resolve_limits(&settings, cores, machine)?;
+        let (limits, memory, is_scaled) = memory::resolve_limits(&settings, args.scope, cores, machine)?;
         token::check_distinct(auth.as_ref(), [&token, &admin_token])?;
         let database_url = database::resolve(&settings, "database-url")?;
         let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
@@ -549,22 +543,6 @@ fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option
     Ok(Some(command))
 }
 
-/// Returns the limits, the memory budget in bytes, and whether defaults were reduced to fit it.
-fn resolve_limits(
-    settings: &Settings<'_>,
-    cores: usize,
-    machine: Machine,
-) -> Result<(AllLimits, usize, bool), ConfigError> {
-    let sessions = settings.switch("sessions", false)?;
-    let devices = settings.switch("devices", false)?;
-    let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
-    let memory = settings.bytes("memory", available, 1..=BYTES_MAX, "")?;
-    let bounds = |share| bounds(settings, [sessions, devices], cores, machine, memory, share);
-    let (mut limits, is_scaled) = fit_to_memory(memory, cores, bounds)?;
-    limits.strict_validation = settings.either("validate", "compatible", "strict")?;
-    Ok((limits, memory, is_scaled))
-}
-
 /// Reads the Unix socket, if one is set, and the host.
 fn listen_address(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
     let socket = settings.parsed("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
@@ -599,45 +577,6 @@ fn io_uring(settings: &Settings<'_>) -> Result<Option<bool>, ConfigError> {
 fn bundle_id(text: &str) -> Option<String> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     (is_valid && (1..=255).contains(&text.len())).then(|| text.to_owned())
-}
-
-/// Finds the largest share of the defaults that fits `memory`, or share 0 if none fits. Returns its limits, and whether
-/// they are scaled down.
-fn fit_to_memory(
-    memory: usize,
-    cores: usize,
-    bounds: impl Fn(usize) -> Result<AllLimits, ConfigError>,
-) -> Result<(AllLimits, bool), ConfigError> {
-    let (mut fits, mut too_much) = (0, SHARES * (memory / GROWTH_BYTES).max(1) + 1);
-    while too_much - fits > 1 {
-        let share = usize::midpoint(fits, too_much);
-        if bounds(share)?.memory_budget(cores).total_bytes() <= memory { fits = share } else { too_much = share }
-    }
-    Ok((bounds(fits)?, fits < SHARES))
-}
-
-/// Resolves the limits, scaling the defaults that affect memory by `share / SHARES`.
-fn bounds(
-    settings: &Settings<'_>,
-    [sessions, devices]: [bool; 2],
-    cores: usize,
-    machine: Machine,
-    memory: usize,
-    share: usize,
-) -> Result<AllLimits, ConfigError> {
-    let scaled = |default: usize| default * share / SHARES;
-    let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.given(flag).is_some());
-    let defaults = Limits { tls, cluster, ..Limits::default() };
-    // Buffers that must hold whole bodies get at most half of the memory.
-    let body_bytes_max = defaults.body_bytes_max.min(memory / 2 / Limits::bodies_min(cores)).max(1);
-    let possible = machine.connections(cores).min(limits::CONNECTIONS_MAX);
-    let connections_max = scaled(possible.min(CONNECTIONS_DEFAULT)).min(possible).max(1);
-    let waiting_bytes_max = defaults.devices.waiting_bytes_max.max(scaled(defaults.devices.waiting_bytes_max));
-    // A write queue default of 0 is raised to its minimum, whatever the share.
-    let devices = DeviceLimits { on: devices, waiting_bytes_max, ..defaults.devices };
-    let defaults = Limits { sessions, devices, body_bytes_max, connections_max, write_queue_bytes_max: 0, ..defaults };
-    let core = CoreSettings { history: settings.switch("history", false)?, ..CoreSettings::default() };
-    resolve_limit_rows(settings, AllLimits { released: defaults, core }, cores, scaled)
 }
 
 #[cfg(test)]

@@ -499,3 +499,25 @@ fn pongs_between_compressed_events_never_stop_the_input() {
         assert_eq!(kinds, [opcode::TEXT]);
     }
 }
+
+#[test]
+fn short_sessions_of_gzip_consumers_stay_within_the_memory_budget() {
+    const BUDGET_KIB: u64 = 64 << 10;
+    let relay = relay(|options| {
+        options.env("AEP_MEMORY", BUDGET_KIB << 10);
+    });
+    let mut open = std::collections::VecDeque::new();
+    for number in 0..3000 {
+        let session = format!("s{number}");
+        let filter = format!(r#"{{"session":"{session}"}}"#);
+        let mut stream = GzipStream::open(Http::connect(&relay), &query("/stream", &[("filter", &filter)]));
+        let events = numbered(&session, 0..3);
+        relay.publish(&events);
+        stream.expect(&events);
+        open.push_back(stream);
+        if open.len() > 30 {
+            open.pop_front();
+        }
+    }
+    assert!(relay.resident_most_kib() < BUDGET_KIB, "{} KiB", relay.resident_most_kib());
+}

@@ -10,13 +10,8 @@
 use std::sync::Arc;
 
 use super::standalone::StandalonePieces;
-use crate::limits::core_settings::LONG_FRAMES_BYTES_MAX;
 use crate::wire::deflate::{PIECE_BYTES_MAX, SYNC_TAIL};
 use crate::wire::websocket::frame;
-
-/// A longer message is sent uncompressed. Its consumer would wait too long for the first byte, and its frame would
-/// leave too little memory for others.
-pub(super) const MESSAGE_BYTES_MAX: usize = LONG_FRAMES_BYTES_MAX / 2;
 
 /// The age of a message's delivery block, and the message's position in that block.
 pub(super) type MessagePlace = (u64, u32);
@@ -97,19 +92,25 @@ pub(super) struct LongFrames {
     frames: Vec<LongFrame>,
     /// The newest live message whose frame has been evicted.
     evicted: Option<MessagePlace>,
+    bytes_max: usize,
 }
 
 impl LongFrames {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, ..Self::default() }
+    }
+
     /// Returns a ticket for the frame of the message at `place`, which is `len` bytes long. Returns `None` if the
     /// message is too long, or if the frames in use leave no memory for it.
     pub(super) fn ticket(&mut self, place: Option<MessagePlace>, len: usize) -> Option<FrameTicket> {
         if let Some(frame) = self.frames.iter().rfind(|frame| place.is_some() && frame.place == place) {
             return Some(frame.ticket.clone());
         }
-        if len > MESSAGE_BYTES_MAX {
+        // The consumer would wait too long for the first byte, and the frame would leave too little memory for others.
+        if len > self.bytes_max / 2 {
             return None;
         }
-        let mut excess = (self.bytes() + len).saturating_sub(LONG_FRAMES_BYTES_MAX);
+        let mut excess = (self.bytes() + len).saturating_sub(self.bytes_max);
         self.frames.retain(|frame| {
             let is_kept = excess == 0 || Arc::strong_count(&frame.ticket.0) > 1;
             if !is_kept {

@@ -205,6 +205,9 @@ pub(super) struct SharedStreams {
     /// The streams that have a compressor.
     holders: Vec<StreamKey>,
     holders_max: usize,
+    /// The compressors of streams that have ended. Freeing and allocating them would fragment glibc's heap without
+    /// limit. Together with those of the holders, there are at most `holders_max`.
+    spare: Vec<Compress>,
 }
 
 impl SharedStreams {
@@ -230,12 +233,15 @@ impl SharedStreams {
         key
     }
 
-    /// Removes a member. The stream and its compressor are freed with the last one.
+    /// Removes a member. With the last one, the stream ends and its compressor becomes free for another.
     pub(super) fn leave(&mut self, key: StreamKey) {
         let Some(stream) = self.all.get_mut(key) else { return };
         stream.members -= 1;
-        if stream.members == 0 && self.all.remove(key).is_some_and(|stream| stream.log.is_some()) {
+        if stream.members == 0
+            && let Some(log) = self.all.remove(key).and_then(|stream| stream.log)
+        {
             self.holders.retain(|holder| *holder != key);
+            self.spare.push(log.compressor);
         }
     }
 
@@ -277,7 +283,7 @@ impl SharedStreams {
         stream.count_use(len, now);
         let usage = stream.usage;
         let compressor = if self.holders.len() < self.holders_max {
-            compressor()
+            self.spare.pop().unwrap_or_else(compressor)
         } else {
             if usage / COMPETE_BYTES == before / COMPETE_BYTES {
                 return false;

@@ -6,7 +6,6 @@ use flate2::read::GzDecoder;
 use flate2::{Decompress, FlushDecompress};
 use proptest::prelude::*;
 
-use super::long::MESSAGE_BYTES_MAX;
 use super::*;
 use crate::engine::service::Lane;
 use crate::limits::core_settings::LONG_FRAMES_BYTES_MAX;
@@ -14,6 +13,7 @@ use crate::wire::http1::StreamFraming::{Chunked, UntilClose};
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::{encode_ping, encode_text, frame_len};
 
+const MESSAGE_BYTES_MAX: usize = LONG_FRAMES_BYTES_MAX / 2;
 const HEARTBEAT: &str = ": ping\n\n";
 const CODINGS: [Coding; 4] = [
     Coding::Gzip { input: Chunked, output: Chunked },
@@ -46,7 +46,8 @@ struct TestCore {
 
 impl TestCore {
     fn new(coding: Coding, compressors_max: usize) -> Self {
-        let (compressors, blocks) = (Compressors::new(compressors_max), Blocks::default());
+        let settings = CoreSettings { compressors_max, ..CoreSettings::default() };
+        let (compressors, blocks) = (Compressors::new(&settings), Blocks::default());
         Self { coding, compressors, blocks, groups: Default::default(), consumers: Vec::new(), events: 0 }
     }
 

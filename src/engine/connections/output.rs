@@ -8,6 +8,7 @@ mod tls;
 use std::io::{self, IoSlice};
 
 use self::tls::TlsWriter;
+use crate::limits::core_settings::CoreSettings;
 use crate::engine::blocks::Blocks;
 use crate::engine::compression::Compressors;
 use crate::engine::service::Run;
@@ -42,8 +43,8 @@ pub(in crate::engine) struct CompressedOutput {
 }
 
 impl CompressedOutput {
-    pub(in crate::engine) fn new(compressors_max: usize) -> Self {
-        Self { compressors: Compressors::new(compressors_max), encoded: Vec::new(), ciphertext: Vec::new() }
+    pub(in crate::engine) fn new(settings: &CoreSettings) -> Self {
+        Self { compressors: Compressors::new(settings), encoded: Vec::new(), ciphertext: Vec::new() }
     }
 }
 

@@ -104,7 +104,7 @@ impl<S: Service> Core<S> {
             process,
             metrics,
             feature_metrics,
-            compression: CompressedOutput::new(core_settings.compressors_max),
+            compression: CompressedOutput::new(&core_settings),
             delays_writes: !core_settings.write_delay.is_zero(),
             core_settings,
             wheel,

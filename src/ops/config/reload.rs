@@ -107,10 +107,10 @@ impl Config {
     }
 }
 
-/// Returns the running values of the limits that are unset and not reloadable.
+/// Returns the running values of the unset limits that need a restart, or that the memory budget has determined.
 fn running(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'static str, Setting> {
     let is_default = |name| listed.iter().any(|setting| setting.name == name && setting.source == Source::Default);
-    let kept = rows().filter(|row| !row.reloadable && is_default(row.flag));
+    let kept = rows().filter(|row| (!row.reloadable || row.takes_memory()) && is_default(row.flag));
     let setting = |row: &SettingRow| {
         let (name, value) =
             (format!("{} (which cannot change without a restart)", row.flag), row.value_in(&mut limits)?);

@@ -518,6 +518,11 @@ impl SettingRow {
         variable_of(self.flag)
     }
 
+    /// Returns whether the setting limits memory that the budget counts.
+    pub(super) fn takes_memory(&self) -> bool {
+        matches!(self.kind, SettingKind::Memory { .. }) || MEMORY_FACTORS.contains(&self.flag)
+    }
+
     /// Returns the value's name in the help.
     pub(super) fn placeholder(&self) -> &'static str {
         match self.kind {
@@ -557,6 +562,9 @@ pub(super) fn in_units(bytes: usize) -> String {
     let whole = units.iter().find(|(_, shift)| bytes != 0 && bytes.trailing_zeros() >= *shift);
     whole.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
+
+/// The settings that the memory budget counts, besides the [`SettingKind::Memory`] rows.
+const MEMORY_FACTORS: [&str; 4] = ["max-body", "max-connections", "compressors", "session-max-open"];
 
 /// Queues that only bridge short delays. More memory would not let the relay serve more, so their defaults never grow.
 const FIXED_QUEUES: [&str; 2] = ["delivery-bytes", "cluster-publish-bytes"];
