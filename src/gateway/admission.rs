@@ -21,8 +21,9 @@ use crate::protocol::{Protocol, Refused, Request};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::{Target, authority};
 
-const AMBIENT_TOKEN: &str = "a page of another origin may not use the token that a proxy adds for the user; send the \
-                             page's own token, or add its origin to AEP_ORIGINS";
+const AMBIENT_TOKEN: &str = "the request looks like one from a page of another origin, which may not use a token that a \
+                             proxy adds for the user; send your own token in the access_token parameter, or send an \
+                             Origin that AEP_ORIGINS lists";
 
 /// A request that has passed every check.
 struct AdmittedRequest<'a, H> {

@@ -34,7 +34,7 @@ pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens
         (Some(_), _) => !is_navigation(head) || opens_session(),
         (None, Some(origin)) => !is_own_origin(head, origin) && !is_json_from_own_host(head, origin),
         // An image or a link has no `Origin`. A page can suppress `Referer`, but cannot forge it.
-        (None, None) => has_browser_agent(head) && opens_session() && !has_own_referrer(head),
+        (None, None) => may_be_embedded(head) && opens_session() && !has_own_referrer(head),
     };
     let is_listed = || matches!(origins, Origins::Listed(_)) && origin.is_some_and(|origin| origins.allows(origin));
     is_foreign && !is_listed() && !may_have_set_header(head, origins) && !has_page_key(head)
@@ -47,6 +47,14 @@ fn is_navigation(head: &RequestHead<'_>) -> bool {
 
 fn has_browser_agent(head: &RequestHead<'_>) -> bool {
     head.field("user-agent").is_some_and(|agent| agent.starts_with(b"Mozilla/"))
+}
+
+/// Returns whether a browser can have made a request that has neither `Origin` nor `Sec-Fetch-Site`.
+///
+/// A page can change `Accept-Language` but cannot remove it. Only Node's `fetch` sends `Sec-Fetch-Mode` alone.
+fn may_be_embedded(head: &RequestHead<'_>) -> bool {
+    let has_page_headers = head.field("accept-language").is_some() || head.field("referer").is_some();
+    has_browser_agent(head) && has_page_headers && head.field("sec-fetch-mode").is_none()
 }
 
 fn has_own_referrer(head: &RequestHead<'_>) -> bool {
@@ -74,18 +82,38 @@ fn has_page_key(head: &RequestHead<'_>) -> bool {
 /// A page can do so only with a CORS request. That request has no cookies, because the relay's preflight response
 /// never allows credentials. A program can set any header.
 fn may_have_set_header(head: &RequestHead<'_>, origins: &Origins) -> bool {
+    if head.field("sec-websocket-key").is_some() {
+        return is_websocket_of_program(head);
+    }
     // Unless every origin is allowed, the page's preflight would have failed.
     let lacks_preflight = *origins != Origins::Any && head.field("sec-fetch-site").is_some();
-    if lacks_preflight || head.field("cookie").is_some() {
-        return false;
-    }
     // Some proxies remove their cookie, so its absence proves nothing.
-    if head.field("sec-websocket-key").is_none() {
-        return head.field("sec-fetch-mode").is_none_or(|mode| mode == b"cors");
+    let may_be_cors = head.field("sec-fetch-mode").is_none_or(|mode| mode == b"cors");
+    may_be_cors && !lacks_preflight && head.field("cookie").is_none()
+}
+
+/// Returns whether a WebSocket request comes from a library or a desktop app. A page can set none of its headers.
+fn is_websocket_of_program(head: &RequestHead<'_>) -> bool {
+    let has_fetch_site = head.field("sec-fetch-site").is_some();
+    if !has_browser_agent(head) && !has_fetch_site && head.field("accept-language").is_none() {
+        return true;
     }
-    let is_website = |origin: &[u8]| origin == b"null" || split_origin(origin).is_some();
-    let is_browser = has_browser_agent(head) && head.field("origin").is_some_and(is_website);
-    !is_browser && head.field("sec-fetch-site").is_none()
+    let origin = head.field("origin").unwrap_or_default();
+    let is_app = match split_origin(origin) {
+        // An Electron app can also show remote sites, so only a page that this machine serves counts as the app's own.
+        Some((_, authority)) => is_electron(head) && is_loopback(authority),
+        None => origin != b"null" && !has_fetch_site,
+    };
+    is_app && head.field("cookie").is_none()
+}
+
+fn is_electron(head: &RequestHead<'_>) -> bool {
+    head.field("user-agent").is_some_and(|agent| memchr::memmem::find(agent, b" Electron/").is_some())
+}
+
+fn is_loopback(authority: &[u8]) -> bool {
+    let hosts: [&[u8]; 3] = [b"localhost", b"127.0.0.1", b"[::1]"];
+    hosts.iter().filter_map(|host| authority.strip_prefix(*host)).any(|port| port.is_empty() || port.starts_with(b":"))
 }
 
 /// Returns whether `origin` has the host and port that the browser connected to. Pages cannot set these headers.

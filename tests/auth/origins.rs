@@ -12,6 +12,8 @@ const OWN: (&str, &str) = ("Origin", "https://relay.example");
 const OTHER: (&str, &str) = ("Origin", "https://relay.example:8443");
 const COOKIE: (&str, &str) = ("Cookie", "_oauth2_proxy=session");
 const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64)");
+const LANGUAGE: (&str, &str) = ("Accept-Language", "en-US,en;q=0.9");
+const ELECTRON: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11) desk/1.0 Chrome/140.0 Electron/38.0.0 Safari/537.36");
 const SAME_SITE: (&str, &str) = ("Sec-Fetch-Site", "same-site");
 const TYPED: (&str, &str) = ("Sec-Fetch-Site", "none");
 
@@ -73,8 +75,8 @@ fn status(server: &Guarded, token: &str, line: &str, headers: &[(&str, &str)]) -
 fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
     let server = start("");
     let foreign: [Headers; 4] = [
-        &[OTHER, COOKIE],
-        &[("Origin", "null"), COOKIE],
+        &[OTHER, COOKIE, BROWSER],
+        &[("Origin", "null"), COOKIE, BROWSER],
         &[OTHER, COOKIE, SAME_SITE, ("Sec-Fetch-Mode", "cors")],
         // A form or an image, through a proxy that removes its cookie.
         &[SAME_SITE, ("Sec-Fetch-Mode", "no-cors")],
@@ -90,7 +92,8 @@ fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
         assert!(!matches!(status(&server, &token, line, &[OWN, COOKIE]), 401 | 403), "{line}");
     }
     let get = |line| send(Http::connect(&server.relay), &user_token(), line, &[OTHER, COOKIE]).response();
-    get("GET /history").expect_refusal(403, "forbidden-origin");
+    let refusal = get("GET /history").expect_refusal(403, "forbidden-origin");
+    assert!(refusal["detail"].as_str().unwrap().contains("AEP_ORIGINS"), "{refusal}");
     let health = get("GET /healthz");
     assert_eq!((health.json(), health.field("aep-page-key")), (json!({"ok": true}), None));
 }
@@ -98,7 +101,7 @@ fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
 #[test]
 fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
     let (server, token) = (start(""), user_token());
-    let cases: [(Headers, u16); 17] = [
+    let cases: [(Headers, u16); 26] = [
         (&[], 101),
         (&[OTHER], 101),
         (&[("Origin", "app://desktop"), BROWSER], 101),
@@ -112,10 +115,21 @@ fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
         (&[OTHER, BROWSER], 403),
         (&[OTHER, SAME_SITE], 403),
         (&[("Origin", "null"), BROWSER], 403),
-        (&[("Origin", "file://"), COOKIE], 403),
-        (&[("Origin", "https://relay.example.test"), COOKIE], 403),
-        (&[OWN, COOKIE, ("Host", "relay.example:8443")], 403),
-        (&[("Origin", "http://relay.example"), COOKIE, ("X-Forwarded-Proto", "https")], 403),
+        (&[("Origin", "file://"), COOKIE, BROWSER], 403),
+        (&[("Origin", "https://relay.example.test"), COOKIE, BROWSER], 403),
+        (&[OWN, COOKIE, BROWSER, ("Host", "relay.example:8443")], 403),
+        (&[("Origin", "http://relay.example"), COOKIE, BROWSER, ("X-Forwarded-Proto", "https")], 403),
+        // Python's websocket-client, behind a proxy that drops the port from `Host`.
+        (&[OTHER, COOKIE], 101),
+        // A browser whose user has replaced its user agent.
+        (&[OTHER, COOKIE, LANGUAGE, ("User-Agent", "private")], 403),
+        (&[("Origin", "http://localhost:5173"), ELECTRON, LANGUAGE], 101),
+        (&[("Origin", "http://127.0.0.1"), ELECTRON, ("Sec-Fetch-Site", "cross-site")], 101),
+        (&[("Origin", "http://localhost:5173"), ELECTRON, COOKIE], 403),
+        (&[("Origin", "http://localhost:5173"), BROWSER], 403),
+        (&[("Origin", "http://localhost.other.example"), ELECTRON], 403),
+        (&[("Origin", "null"), ELECTRON], 403),
+        (&[OTHER, ELECTRON], 403),
     ];
     for (headers, expected) in cases {
         for line in ["GET /socket", "GET /devices/socket"] {
@@ -170,8 +184,13 @@ fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
 fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
     let (server, token) = (start(""), user_token());
     // Over plain HTTP, a browser sends neither `Sec-Fetch-Site` nor `Origin` with these requests.
-    let cases: [(Headers, u16); 8] = [
-        (&[COOKIE, BROWSER], 403),
+    let cases: [(Headers, u16); 12] = [
+        (&[COOKIE, BROWSER, LANGUAGE], 403),
+        (&[COOKIE, BROWSER, ("Accept-Language", "")], 403),
+        (&[COOKIE, BROWSER, ("Accept-Language", "*")], 403),
+        // Workers that imitate a browser's user agent, the second with Node's `fetch`.
+        (&[COOKIE, BROWSER], 200),
+        (&[COOKIE, BROWSER, ("Accept-Language", "*"), ("Sec-Fetch-Mode", "cors")], 200),
         (&[COOKIE, BROWSER, ("Referer", "http://relay.example:3000/")], 403),
         (&[COOKIE, BROWSER, ("Referer", "http://other.example/http://relay.example/")], 403),
         (&[COOKIE, BROWSER, ("Referer", "http://relay.example/app/?a=b")], 200),
@@ -214,7 +233,7 @@ fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
 #[test]
 fn listed_origins_and_relays_without_a_token_are_not_restricted() {
     let (server, token) = (start("origins = 'https://relay.example:8443'"), user_token());
-    assert_eq!(status(&server, &token, "GET /socket", &[OTHER, COOKIE]), 101);
+    assert_eq!(status(&server, &token, "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
     assert_eq!(status(&server, &token, "GET /history", &[("Origin", "https://unlisted.example"), COOKIE]), 403);
     assert_eq!(status(&Guarded::start(""), "added", "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
 }
@@ -222,8 +241,8 @@ fn listed_origins_and_relays_without_a_token_are_not_restricted() {
 #[test]
 fn the_shared_token_and_the_admin_token_are_protected_too() {
     let server = Guarded::start("admin = 0\ntoken-file = 'DIR/one'\nadmin-token-file = 'DIR/two'");
-    assert_eq!(status(&server, "secret-one", "GET /socket", &[OTHER, COOKIE]), 403);
-    assert_eq!(status(&server, "added", "GET /socket?access_token=secret-one", &[OTHER, COOKIE]), 101);
+    assert_eq!(status(&server, "secret-one", "GET /socket", &[OTHER, COOKIE, BROWSER]), 403);
+    assert_eq!(status(&server, "added", "GET /socket?access_token=secret-one", &[OTHER, COOKIE, BROWSER]), 101);
 
     let local = ("Host", "localhost");
     let ask = |line, headers: &[(&str, &str)]| {
