@@ -161,6 +161,8 @@ pub const HEADER_FIELDS_MAX: usize = 100;
 pub const FRAGMENTS_MAX: u32 = 65_536;
 /// Idle time after which a WebSocket peer is pinged.
 pub const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a WebSocket peer has to answer a ping when another connection competes for its commands.
+pub(crate) const PROBE_TIME: Duration = Duration::from_secs(10);
 /// A core that oversleeps by this much counts as paused, and restarts its WebSocket peers' idle timeouts.
 pub const STANDSTILL_MIN: Duration = Duration::from_secs(2);
 /// The resolution of connection timers. Timeouts are far longer, and timers wake a core at most 125 times a second.
@@ -237,6 +239,7 @@ const _: () = assert!(MESSAGE_BYTES_MAX + FRAMING_BYTES < u32::MAX as usize / 2)
 const _: () = assert!(CORES_MAX <= u64::BITS as usize);
 const _: () = assert!(TOKEN_BYTES_MAX.is_multiple_of(size_of::<u64>()));
 const _: () = assert!(PING_INTERVAL.as_secs() * 2 < PEER_SILENCE_MAX.as_secs());
+const _: () = assert!(PROBE_TIME.as_secs() * 2 < PING_INTERVAL.as_secs());
 const _: () = assert!(REPLAY_EVENTS_PER_CORE_MIN >= 2);
 
 /// How much of a connection's write queue a push may fill.

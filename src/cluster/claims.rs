@@ -40,21 +40,33 @@ impl HeldClaims {
     }
 }
 
+/// Holders by a name. No set is empty.
+type HolderIndex = BTreeMap<Arc<str>, BTreeSet<ClaimHolder>>;
+
+fn unlist(index: &mut HolderIndex, name: &str, holder: ClaimHolder) {
+    if index.get_mut(name).is_some_and(|holders| holders.remove(&holder) && holders.is_empty()) {
+        index.remove(name);
+    }
+}
+
 #[derive(Default)]
 pub(super) struct ClaimTable {
     by_holder: BTreeMap<ClaimHolder, HeldClaims>,
-    by_session: BTreeMap<Arc<str>, BTreeSet<ClaimHolder>>,
+    by_session: HolderIndex,
+    /// The holders that have a client tag, by its key.
+    by_client: HolderIndex,
 }
 
 impl ClaimTable {
     /// Adds a claim. Repeating one changes nothing, except that publishing turns a restored claim into a regular one.
+    /// Returns whether anything changed.
     pub(super) fn begin(
         &mut self,
         holder: ClaimHolder,
         session: &str,
         (members, client): (&[u8], Option<ClientTag>),
         restored: bool,
-    ) {
+    ) -> bool {
         let held = self.by_holder.entry(holder).or_default();
         if held.details.members.len() < members.len()
             && let Ok(document) = json::scan(members)
@@ -62,27 +74,29 @@ impl ClaimTable {
             held.details.members = document.root.text.into();
             held.agent = document.root.member("agent").and_then(Value::string).map(Into::into);
         }
-        if client.is_some() {
-            held.details.client = client;
+        if let (Some(client), None) = (client, &held.details.client) {
+            self.by_client.entry(client.key().into()).or_default().insert(holder);
+            held.details.client = Some(client);
         }
         let session: Arc<str> = session.into();
         let is_new = self.by_session.entry(Arc::clone(&session)).or_default().insert(holder);
-        if is_new || (!restored && held.sessions.get(&session) == Some(&true)) {
+        let is_changed = is_new || (!restored && held.sessions.get(&session) == Some(&true));
+        if is_changed {
             held.sessions.remove(&session);
             held.sessions.insert(session, restored);
         }
+        is_changed
     }
 
     /// Ends a claim. If it existed and can be restored, returns its client.
     pub(super) fn end(&mut self, holder: ClaimHolder, session: &str) -> Option<ClientTag> {
-        if self.by_session.get_mut(session).is_some_and(|holders| holders.remove(&holder) && holders.is_empty()) {
-            self.by_session.remove(session);
-        }
+        unlist(&mut self.by_session, session, holder);
         let held = self.by_holder.get_mut(&holder)?;
         held.sessions.remove(session)?;
         let client = held.details.client.clone();
         if held.sessions.is_empty() {
             self.by_holder.remove(&holder);
+            client.iter().for_each(|client| unlist(&mut self.by_client, client.key(), holder));
         }
         client
     }
@@ -95,10 +109,23 @@ impl ClaimTable {
             }
             holder.0 != instance
         });
-        self.by_session.retain(|_, holders| {
-            holders.retain(|holder| holder.0 != instance);
-            !holders.is_empty()
-        });
+        for index in [&mut self.by_session, &mut self.by_client] {
+            index.retain(|_, holders| {
+                holders.retain(|holder| holder.0 != instance);
+                !holders.is_empty()
+            });
+        }
+    }
+
+    /// Returns the connections of one relay that claim a session.
+    pub(super) fn holders_on(&self, instance: u64, session: &str) -> impl Iterator<Item = ClaimHolder> {
+        let from = self.by_session.get(session).into_iter().flat_map(move |all| all.range((instance, ConnKey::MIN)..));
+        from.copied().take_while(move |holder| holder.0 == instance)
+    }
+
+    /// Returns the connections of a client that have claims.
+    pub(super) fn holders_of(&self, client: &ClientTag) -> impl Iterator<Item = ClaimHolder> {
+        self.by_client.get(client.key()).into_iter().flatten().copied()
     }
 
     /// Returns the session's claimants, or else the restored claimant that connected last.

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::ClusterContext;
-use super::claims::ClaimTable;
+use super::claims::{ClaimHolder, ClaimTable};
+use crate::relay::mail::claim::PROBED_CLAIMANTS_MAX;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::writer::StreamWriter;
 use crate::engine::service::CoreId;
@@ -93,11 +94,11 @@ impl CommandRouter {
         self.number
     }
 
-    /// Offers a command to its one claimant, or refuses it.
-    pub(super) fn route<T>(&mut self, number: u64, claims: &ClaimTable, writer: &mut StreamWriter<T>) {
-        let Some(outgoing) = self.outgoing.get_mut(&number) else { return };
+    /// Offers a command to its one claimant, or refuses it. Returns some of the claimants if there are several.
+    pub(super) fn route<T>(&mut self, number: u64, claims: &ClaimTable, writer: &mut StreamWriter<T>) -> Vec<ClaimHolder> {
+        let Some(outgoing) = self.outgoing.get_mut(&number) else { return Vec::new() };
         let event = outgoing.command.batch.event(0);
-        let holders: Vec<_> = claims.holders(event.session().unwrap_or_default()).take(2).collect();
+        let holders: Vec<_> = claims.holders(event.session().unwrap_or_default()).take(PROBED_CLAIMANTS_MAX).collect();
         match holders[..] {
             [] => self.answer(number, Err((Code::NoRoute, NO_CLAIMANT))),
             [(to, conn)] => {
@@ -109,8 +110,12 @@ impl CommandRouter {
                 );
                 (outgoing.since, outgoing.stage) = (Instant::now(), SendStage::Offered { expires_ms });
             }
-            _ => self.answer(number, Err((Code::Ambiguous, SEVERAL_CLAIMANTS))),
+            _ => {
+                self.answer(number, Err((Code::Ambiguous, SEVERAL_CLAIMANTS)));
+                return holders;
+            }
         }
+        Vec::new()
     }
 
     /// Handles an offer to this relay.

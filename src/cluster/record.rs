@@ -53,6 +53,8 @@ impl RecordLink {
 pub(super) struct ConnKey(u16, u32, u32);
 
 impl ConnKey {
+    pub(super) const MIN: Self = Self(0, 0, 0);
+
     pub(super) fn new(core: CoreId, conn: ConnId) -> Self {
         Self(core.0, conn.slot, conn.generation)
     }
@@ -82,6 +84,10 @@ pub(super) enum ClusterNote {
         lag_ms: u64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tag: Option<u16>,
+        /// Connections, each with its relay, that must be checked for life. Older relays ignore this member, whereas
+        /// they would count a note of a new kind as invalid.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        probe: Vec<(u64, ConnKey)>,
     },
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced { after: u64 },

@@ -167,6 +167,7 @@ impl Relay {
             RelayNotice::Unstored(receipt) => self.on_unstored(out, from, receipt),
             RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
             RelayNotice::ClaimsLapsed(offer) => self.restore_claims(offer.to.1, offer.sessions),
+            RelayNotice::Probe(conn) => self.probe_claimant(out, conn),
             RelayNotice::Arrival(arrival) => self.reader.on_arrival(out.now(), from, arrival),
         }
     }

@@ -53,6 +53,11 @@ impl ClientTag {
     pub(crate) const fn since_ms(&self) -> u64 {
         self.since_ms
     }
+
+    #[cfg(feature = "cluster")]
+    pub(crate) fn key(&self) -> &str {
+        &self.key
+    }
 }
 
 /// Sessions to restore to a connection of this process, oldest claim first.
@@ -147,12 +152,25 @@ impl ClaimMemory {
 }
 
 impl LapsedClaims {
-    /// Records a client's new connection, and returns the sessions that it claimed before.
-    pub(crate) fn connect(&self, client: &ClientTag, at: (CoreId, ConnId), now_ms: u64) -> Vec<Arc<str>> {
+    /// Records a client's new connection. Returns its previous one if that is still open, and the sessions that the
+    /// client claimed before.
+    pub(crate) fn connect(
+        &self,
+        client: &ClientTag,
+        at: (CoreId, ConnId),
+        now_ms: u64,
+    ) -> (Option<(CoreId, ConnId)>, Vec<Arc<str>>) {
         let mut memory = self.lock();
-        memory.connected.insert(client.key.clone(), (at, client.since_ms));
+        let previous = memory.connected.insert(client.key.clone(), (at, client.since_ms));
         let claims = memory.take(&client.key).filter(|claims| claims.until_ms > now_ms);
-        claims.iter().flat_map(WaitingClaims::names).map(Arc::from).collect()
+        (previous.map(|(at, _)| at), claims.iter().flat_map(WaitingClaims::names).map(Arc::from).collect())
+    }
+
+    /// Records that a connection whose claims had lapsed is active again, and has taken them back.
+    pub(crate) fn resume(&self, client: &ClientTag, at: (CoreId, ConnId)) {
+        let mut memory = self.lock();
+        memory.connected.entry(client.key.clone()).or_insert((at, client.since_ms));
+        memory.take(&client.key);
     }
 
     pub(crate) fn disconnect(&self, client: &ClientTag, at: (CoreId, ConnId)) {
@@ -239,9 +257,9 @@ mod tests {
         }
         let after = LapsedClaims::default();
         after.load(&before.save());
-        assert_eq!(after.connect(&client("early", 5), at(1), 1000 + KEEP_MS - 1), ["a".into(), "b".into()]);
-        assert_eq!(after.connect(&client("early", 6), at(2), 2000), []);
-        assert_eq!(after.connect(&client("late", 5), at(3), 1000 + KEEP_MS), []);
+        assert_eq!(after.connect(&client("early", 5), at(1), 1000 + KEEP_MS - 1).1, ["a".into(), "b".into()]);
+        assert_eq!(after.connect(&client("early", 6), at(2), 2000).1, []);
+        assert_eq!(after.connect(&client("late", 5), at(3), 1000 + KEEP_MS).1, []);
         assert_eq!(after.lock().bytes, 0);
     }
 
@@ -269,8 +287,8 @@ mod tests {
             claims.lapse(&client(&instance.to_string(), 0), &names, 0);
             assert!(claims.lock().bytes <= BYTES_MAX);
         }
-        assert_eq!(claims.connect(&client("0", 1), at(0), 1), []);
-        let newest = claims.connect(&client("39", 1), at(1), 1);
+        assert_eq!(claims.connect(&client("0", 1), at(0), 1).1, []);
+        let newest = claims.connect(&client("39", 1), at(1), 1).1;
         assert_eq!((newest.len(), &*newest[24]), (25, names[99]));
     }
 }

@@ -461,6 +461,7 @@ impl Protocol for Relay {
             socket::refuse_hello(out.outbox(), conn, socket::HELLO_TIMEOUT);
         } else {
             self.deferred.extend(self.throttled.remove(&conn));
+            self.check_silence(out, conn);
         }
     }
 

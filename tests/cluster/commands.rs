@@ -163,3 +163,11 @@ fn agent_that_moves_to_another_relay_gets_its_claim_back() {
     expect_routed(&mut sender, &mut successor);
     agent.sync();
 }
+
+#[test]
+fn a_dead_connection_gives_way_to_its_successor_on_another_relay() {
+    let Some(nats) = Nats::start() else { return };
+    let (old, new) = (nats.relay(), nats.relay());
+    crate::support::silence::expect_dead_claimants_to_give_way(&old, &new);
+    assert_eq!([&old, &new].map(|relay| relay.metric("cluster_rejected", "")), [0, 0]);
+}

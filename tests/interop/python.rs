@@ -263,3 +263,13 @@ fn control_clients_and_targets_find_each_other() {
     let watch_only = Relay::plain();
     assert_eq!(Program::start(&mut script(&python, &watch_only, "control.py")).rest(), ["watch-only"]);
 }
+
+/// Takes 90 seconds, which is the relay's fixed idle timeout.
+#[test]
+fn a_send_only_websocket_keeps_its_events_after_the_idle_timeout() {
+    let Some(interpreter) = interpreter() else { return };
+    let relay = Relay::plain();
+    let events = numbered("idle", 0..4);
+    Program::start(script(&interpreter, &relay, "idle.py").env("EVENTS", format!("[{}]", events.join(",")))).rest();
+    wait_until("the relay has all events", || relay.get("/history").json()["sessions"][0]["events"] == 4);
+}

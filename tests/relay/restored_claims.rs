@@ -87,6 +87,12 @@ fn claims_pass_to_the_new_connection_when_the_old_one_ends_later() {
 }
 
 #[test]
+fn a_dead_connection_gives_way_to_its_successor_and_a_live_one_does_not() {
+    let relay = start(4);
+    silence::expect_dead_claimants_to_give_way(&relay, &relay);
+}
+
+#[test]
 fn another_instance_agent_or_a_consumer_gets_no_claims() {
     let relay = start(2);
     let (mut sender, mut coder) = (Ws::hello(&relay, "consumer", "page"), agent(&relay, "coder"));

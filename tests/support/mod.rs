@@ -17,6 +17,8 @@ pub mod postgres;
 pub mod program;
 mod relay;
 mod scratch;
+#[allow(dead_code, reason = "only some suites test dead connections")]
+pub mod silence;
 mod skip;
 mod sse;
 mod transport;

@@ -111,8 +111,9 @@ impl ClusterNode {
                 view.members.on_beat(from, &id, 0);
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms, .. } => {
+            ClusterNote::Beat { id, lag_ms, probe, .. } => {
                 view.members.on_beat(from, &id, lag_ms);
+                self.probe_own(probe.into_iter());
             }
             ClusterNote::Announced { after } if after >= view.first => view.members.on_announced(from),
             ClusterNote::Gone { instance } => {

@@ -1,11 +1,14 @@
 //! Writes this relay's claims to the stream, and applies the claims of all relays as they come back.
 
+use std::sync::atomic::Ordering;
+
 use super::{AfterWrite, ClusterNode};
 use crate::cluster::ClusterContext;
 use crate::cluster::claims::ClaimHolder;
 use crate::cluster::record::{ClusterNote, ConnKey, RecordTopic};
 use crate::cluster::writer::StreamWriter;
 use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::claim::PROBED_CLAIMANTS_MAX;
 use crate::relay::mail::cluster::ClaimDetails;
 use crate::relay::mail::notice::RelayNotice;
 use crate::wire::json;
@@ -49,7 +52,34 @@ impl ClusterNode {
         if let Some(client) = &client {
             self.context.shared.counts.lapsed_claims.forget(client, session);
         }
-        self.view.claims.begin(holder, session, (members, client), restored);
+        if self.view.claims.begin(holder, session, (members, client), restored) {
+            let own = self.view.claims.holders_on(self.context.instance, session);
+            self.probe_own(own.filter(|other| *other != holder));
+        }
+    }
+
+    /// Has the first few of these claimants checked for life, if they are connected to this relay.
+    pub(super) fn probe_own(&self, holders: impl Iterator<Item = ClaimHolder>) {
+        for (_, conn) in holders.filter(|(relay, _)| *relay == self.context.instance).take(PROBED_CLAIMANTS_MAX) {
+            let (core, conn) = conn.parts();
+            // Any writer of the stream can name a core.
+            if usize::from(core.0) < self.context.shared.owners.cores() {
+                self.context.post(core, RelayNotice::Probe(conn));
+            }
+        }
+    }
+
+    /// Asks the other relays to check the claiming connections of a client that has just connected to this one.
+    pub(super) fn probe_elsewhere(&mut self, client: &ClientTag) {
+        let others = self.view.claims.holders_of(client).filter(|(relay, _)| *relay != self.context.instance);
+        self.request_probes(others.take(PROBED_CLAIMANTS_MAX).collect());
+    }
+
+    pub(super) fn request_probes(&mut self, holders: Vec<ClaimHolder>) {
+        // A heartbeat after this relay's `Gone` would make it a member again.
+        if !holders.is_empty() && !self.is_leaving && self.context.link.is_available.load(Ordering::Relaxed) {
+            self.beat_and_probe(holders);
+        }
     }
 
     pub(super) fn on_unclaim(&mut self, holder: ClaimHolder, session: &str, lapsed: bool) {

@@ -19,7 +19,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::ClusterContext;
 use super::archive::{self, PageJob};
-use super::claims::ClaimTable;
+use super::claims::{ClaimHolder, ClaimTable};
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::continuity::ContinuityCheck;
 use super::feed::{self, FeedEvent};
@@ -220,8 +220,12 @@ impl ClusterNode {
     }
 
     fn beat(&mut self) {
-        let beat = ClusterNote::Beat { id: self.id.clone(), lag_ms: whole_ms(self.round_trip), tag: Some(self.tag) };
-        self.writer.note(RecordTopic::Members, &beat, None);
+        self.beat_and_probe(Vec::new());
+    }
+
+    fn beat_and_probe(&mut self, probe: Vec<ClaimHolder>) {
+        let (id, lag_ms) = (self.id.clone(), whole_ms(self.round_trip));
+        self.writer.note(RecordTopic::Members, &ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe }, None);
     }
 
     fn on_request(&mut self, core: CoreId, request: ClusterRequest) {
@@ -242,6 +246,7 @@ impl ClusterNode {
                     self.change_claim(ConnKey::new(core, conn), &session, change);
                 }
             }
+            ClusterRequest::Connected(client) => self.probe_elsewhere(&client),
             ClusterRequest::Command(command) => {
                 let number = self.commands.accept(core, command);
                 if self.context.link.is_available.load(Ordering::Relaxed) {
@@ -293,13 +298,16 @@ impl ClusterNode {
         view.has_all_claims = view.has_all_claims || (knows_members && view.members.have_all_announced());
         // One query in a step, because a large roster takes time.
         match self.queries.pop_front_if(|_| view.has_all_claims) {
-            Some(ClaimQuery::Route(number)) => self.commands.route(number, &view.claims, &mut self.writer),
+            Some(ClaimQuery::Route(number)) => {
+                let rivals = self.commands.route(number, &view.claims, &mut self.writer);
+                self.request_probes(rivals);
+            }
             Some(ClaimQuery::Roster(core, query)) => {
                 self.context.post(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))
             }
             None => {}
         }
-        self.writer.flush(&view.continuity);
+        self.writer.flush(&self.view.continuity);
         self.cores.flush();
         ControlFlow::Continue(())
     }

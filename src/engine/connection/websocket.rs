@@ -15,7 +15,7 @@ use crate::base::time::{Deadline, Now, whole_ms};
 use crate::engine::connection::timers::Stagger;
 use crate::engine::connection::upload::UploadTimer;
 use crate::engine::service::{Ending, Group, Liveness, WebSocketRules, WebSocketUpgrade};
-use crate::limits::STANDSTILL_MIN;
+use crate::limits::{PROBE_TIME, STANDSTILL_MIN};
 use crate::wire::websocket::frame::{encode_close, encode_ping, encode_pong};
 use crate::wire::websocket::{Incoming, MessageDecoder, Payload};
 
@@ -40,6 +40,11 @@ pub(in crate::engine) struct WebSocket {
     stagger: Stagger,
     /// Whether the pings are already staggered. If not, `stagger` shortens the wait for the next one.
     is_staggered: bool,
+    /// Set while the last ping is a probe that the peer has not answered.
+    probe: Option<SilencePolicy>,
+    idle_policy: SilencePolicy,
+    /// Whether the peer has missed a timeout that did not close the connection, and has not been active since.
+    is_silent: bool,
     /// The bytes of pongs queued since the queue last had none.
     pong_bytes: u32,
     /// The queued bytes up to the end of the last pong.
@@ -51,6 +56,13 @@ enum WebSocketState {
     Open,
     Closing,
     Closed,
+}
+
+/// What happens when a peer stays silent for too long.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::engine) enum SilencePolicy {
+    Close,
+    Report,
 }
 
 /// The result of one decoding step.
@@ -94,6 +106,9 @@ impl WebSocket {
             pinged_at: now,
             stagger: Stagger::default(),
             is_staggered: false,
+            probe: None,
+            idle_policy: SilencePolicy::Close,
+            is_silent: false,
             pong_bytes: 0,
             pongs_end: 0,
         }
@@ -222,9 +237,27 @@ impl WebSocket {
         self.upload.as_deref_mut()
     }
 
-    /// Records that the peer sent data or resumed reading.
-    pub(in crate::engine) const fn on_activity(&mut self, now: Now) {
+    /// Records that the peer sent data or resumed reading. Returns whether that ends a reported silence.
+    pub(in crate::engine) const fn on_activity(&mut self, now: Now) -> bool {
         self.active_at = now;
+        self.probe = None;
+        std::mem::replace(&mut self.is_silent, false)
+    }
+
+    pub(in crate::engine) const fn is_silent(&self) -> bool {
+        self.is_silent
+    }
+
+    pub(in crate::engine) const fn set_idle_policy(&mut self, policy: SilencePolicy) {
+        self.idle_policy = policy;
+    }
+
+    /// Appends a ping to `out` that the peer must follow with activity within [`PROBE_TIME`], unless one is pending.
+    pub(in crate::engine) fn probe(&mut self, policy: SilencePolicy, now: Now, out: &mut Vec<u8>) {
+        if self.probe.is_none() {
+            encode_ping(out, b"");
+            (self.probe, self.pinged_at, self.is_staggered) = (Some(policy), now, false);
+        }
     }
 
     /// Records the queue's size after replies from [`Self::next`] were queued.
@@ -253,17 +286,20 @@ impl WebSocket {
         out: &mut Vec<u8>,
     ) -> Silence {
         if !read {
-            self.active_at = now;
+            (self.active_at, self.probe) = (now, None);
         }
         let active_at = self.active_at.max(awake_since);
         let is_ping_due = self.ping_at().is_due(now);
-        let is_silent = match self.rules.liveness {
+        let is_idle = match self.rules.liveness {
             Liveness::Silence { silence_max, .. } => active_at.after(silence_max).is_due(now),
             Liveness::Ticks { silence_max, .. } => is_ping_due && active_at.after(silence_max).0 < now.0,
         };
-        if is_silent {
+        let is_probe_due = self.probe_due(awake_since).is_some_and(|due| due.is_due(now));
+        let missed = [self.probe.take_if(|_| is_probe_due), is_idle.then_some(self.idle_policy)];
+        if missed.contains(&Some(SilencePolicy::Close)) {
             return Silence::TooLong;
         }
+        self.is_silent |= missed.contains(&Some(SilencePolicy::Report));
         if is_ping_due {
             encode_ping(out, b"");
             let due = Now(self.ping_at().0);
@@ -279,12 +315,17 @@ impl WebSocket {
 
     /// Returns the time of the next liveness check.
     pub(in crate::engine) fn next_check(&self, awake_since: Now) -> Deadline {
-        match self.rules.liveness {
-            Liveness::Silence { silence_max, .. } => {
+        let next = match self.rules.liveness {
+            Liveness::Silence { silence_max, .. } if !self.is_silent => {
                 self.ping_at().min(self.active_at.max(awake_since).after(silence_max))
             }
-            Liveness::Ticks { .. } => self.ping_at(),
-        }
+            Liveness::Silence { .. } | Liveness::Ticks { .. } => self.ping_at(),
+        };
+        self.probe_due(awake_since).map_or(next, |due| due.min(next))
+    }
+
+    fn probe_due(&self, awake_since: Now) -> Option<Deadline> {
+        self.probe.map(|_| self.pinged_at.max(awake_since).after(PROBE_TIME))
     }
 
     fn ping_at(&self) -> Deadline {
@@ -406,6 +447,53 @@ mod tests {
         assert_eq!(at(&[frame(0x80, b""), vec![0x81]].concat(), 50), Some(80));
         ws.on_close_queued();
         assert!(ws.upload_mut().is_none());
+    }
+
+    /// Runs the liveness checks from `from` to `until`, in seconds. Returns the second at which the connection ends.
+    fn run_checks(ws: &mut WebSocket, from: u64, until: u64) -> Option<u64> {
+        let mut now = Now(from * 1000);
+        while now.0 <= until * 1000 {
+            match ws.on_deadline(now, Now(0), true, &mut Vec::new()) {
+                Silence::TooLong => return Some(now.0 / 1000),
+                Silence::Ping(next) | Silence::Until(next) => {
+                    assert!(next.0 > now.0, "the next check must be in the future");
+                    now = Now(next.0);
+                }
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn a_tolerated_silence_is_reported_and_ends_with_any_activity() {
+        assert_eq!(run_checks(&mut websocket(), 0, 1000), Some(90));
+        let mut ws = websocket();
+        ws.set_idle_policy(SilencePolicy::Report);
+        assert_eq!((run_checks(&mut ws, 0, 89), ws.is_silent()), (None, false));
+        assert_eq!((run_checks(&mut ws, 90, 1000), ws.is_silent()), (None, true));
+        assert_eq!([ws.on_activity(Now(1_000_000)), ws.on_activity(Now(1_000_000))], [true, false]);
+        assert_eq!((run_checks(&mut ws, 1000, 1089), ws.is_silent()), (None, false));
+    }
+
+    #[test]
+    fn a_probe_needs_activity_after_it_within_ten_seconds() {
+        let probed = |policy| {
+            let mut ws = websocket();
+            ws.on_activity(Now(5000));
+            ws.probe(policy, Now(5000), &mut Vec::new());
+            ws.probe(policy, Now(9000), &mut Vec::new());
+            ws
+        };
+        assert_eq!(run_checks(&mut probed(SilencePolicy::Close), 9, 60), Some(15));
+        let mut reported = probed(SilencePolicy::Report);
+        assert_eq!((run_checks(&mut reported, 9, 15), reported.is_silent()), (None, true));
+        let mut answered = probed(SilencePolicy::Close);
+        answered.on_activity(Now(5000));
+        assert_eq!(run_checks(&mut answered, 9, 60), None);
+        let mut unread = probed(SilencePolicy::Close);
+        assert_ne!(unread.on_deadline(Now(15_000), Now(0), false, &mut Vec::new()), Silence::TooLong);
+        let mut paused = probed(SilencePolicy::Close);
+        assert_ne!(paused.on_deadline(Now(60_000), Now(59_000), true, &mut Vec::new()), Silence::TooLong);
     }
 
     #[test]

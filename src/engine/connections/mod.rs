@@ -162,12 +162,28 @@ impl ConnectionMut<'_> {
         self.lists.schedule_input(self.id, self.conn);
     }
 
+    /// Records that a WebSocket's peer is alive.
+    pub(in crate::engine) fn note_peer_activity(&mut self) {
+        if let ProtocolState::WebSocket(protocol) = &mut self.conn.protocol
+            && protocol.on_activity(self.resources.clock.now())
+        {
+            self.raise_alarm();
+        }
+    }
+
+    /// Makes the service's timer for this connection fire as soon as possible.
+    #[cold]
+    pub(in crate::engine) fn raise_alarm(&mut self) {
+        self.conn.timers.set_alarm(Deadline(self.resources.clock.now().0));
+        self.arm();
+    }
+
     /// Handles a writable readiness event.
     pub(in crate::engine) fn on_writable(&mut self) {
         let was_full = !std::mem::replace(&mut self.conn.flags.writable, true);
-        if was_full && let ProtocolState::WebSocket(protocol) = &mut self.conn.protocol {
+        if was_full {
             // New space in a full socket shows that the peer has acknowledged data.
-            protocol.on_activity(self.resources.clock.now());
+            self.note_peer_activity();
         }
         // Almost every readiness event also reports the socket as writable. That alone must not end the write delay.
         if !self.conn.queue.is_empty() && (was_full || self.conn.delayed_bytes == 0) {

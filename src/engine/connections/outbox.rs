@@ -21,7 +21,8 @@ use crate::engine::service::{
     SendLane, Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
-use crate::limits::{PEER_SILENCE_MAX, Room};
+use crate::engine::connection::websocket::SilencePolicy;
+use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, Room};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::response::encode_interim_continue;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
@@ -173,6 +174,32 @@ impl<M: Mail> Outbox for Context<M> {
             conn.flags.may_stall = tolerate;
             conn.socket.set_stall_timeout((!tolerate).then_some(PEER_SILENCE_MAX));
         }
+    }
+
+    fn tolerate_silence(&mut self, id: ConnId, tolerate: bool) {
+        if let Some(mut conn) = find_open(self, id)
+            && let ProtocolState::WebSocket(protocol) = &mut conn.protocol
+        {
+            protocol.set_idle_policy(if tolerate { SilencePolicy::Report } else { SilencePolicy::Close });
+        }
+    }
+
+    fn probe_peer(&mut self, id: ConnId, must_answer: bool) {
+        let policy = if must_answer { SilencePolicy::Close } else { SilencePolicy::Report };
+        let now = self.resources.clock.now();
+        let Some(mut conn) = find_open(self, id) else { return };
+        conn.queue(|conn, out| {
+            if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
+                protocol.probe(policy, now, out);
+            }
+        });
+        let due = now.after(PROBE_TIME).min(conn.timers.deadline());
+        conn.set_deadline(due);
+    }
+
+    fn is_silent(&self, id: ConnId) -> bool {
+        let protocol = self.connections.get(id).map(|conn| &conn.protocol);
+        matches!(protocol, Some(ProtocolState::WebSocket(protocol)) if protocol.is_silent())
     }
 
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {

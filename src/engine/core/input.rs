@@ -167,11 +167,8 @@ fn note_received<S: Service>(host: &mut ServiceHost<S>, id: ConnId, bytes: usize
 }
 
 fn on_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8]) {
-    let now = host.now();
     let Some(mut conn) = host.find(id) else { return };
-    if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
-        protocol.on_activity(now);
-    }
+    conn.note_peer_activity();
     if let Some(mut leftover) = conn.leftover.take() {
         leftover.extend(input);
         use_leftover(host, id, leftover);

@@ -12,6 +12,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use crate::base::time::Deadline;
+use crate::relay::lapsed_claims::ClientTag;
 use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Post, Response, Work};
 use crate::protocol::binding::Binding;
 use crate::protocol::owners::Owners;
@@ -172,6 +173,12 @@ impl Relay {
             other => return Some(other),
         }
         None
+    }
+
+    pub(in crate::relay) fn announce_client(&self, client: &ClientTag) {
+        if let Some(cluster) = &self.cluster {
+            (cluster.link.send)(self.core, ClusterRequest::Connected(client.clone()));
+        }
     }
 
     pub(in crate::relay) fn announce_restored_claims(&self, conn: ConnId, sessions: Vec<Arc<str>>) {

@@ -6,6 +6,10 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::loose;
 use crate::wire::json::{self, Value};
 
+/// The most claimants that one contested claim or command probes. Otherwise many publishers of one session would cause
+/// work that grows with the square of their number.
+pub(crate) const PROBED_CLAIMANTS_MAX: usize = 4;
+
 /// The JSON text of a hello's `capabilities.control`, shared by all of the client's claims. Commands are rare, so it is
 /// parsed again for each.
 #[derive(Debug, Clone, Default)]

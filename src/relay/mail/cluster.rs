@@ -128,6 +128,8 @@ pub(crate) enum ClusterRequest {
         details: ClaimDetails,
         sessions: Vec<Arc<str>>,
     },
+    /// This client has connected, so its connections on other relays must be probed.
+    Connected(ClientTag),
     Command(Box<Command>),
     HandedOver(CommandId, HandoverResult),
     Roster(RosterQuery),

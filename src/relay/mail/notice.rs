@@ -5,7 +5,7 @@ use super::cluster::ClusterMail;
 use super::erase::Erasure;
 use super::page::{Page, PageRequester};
 use super::{Receipt, RelayMail};
-use crate::engine::service::CoreId;
+use crate::engine::service::{ConnId, CoreId};
 use crate::relay::lapsed_claims::ClaimOffer;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
@@ -15,6 +15,8 @@ pub enum RelayNotice {
     Cluster(ClusterMail),
     /// To a connection's core: the client's earlier connection has ended with these claims.
     ClaimsLapsed(ClaimOffer),
+    /// To a connection's core: another connection competes for its commands, so check that it is alive.
+    Probe(ConnId),
     /// Owner → core: the owner's newest arrival number, in reply to `OwnerInput::ReportArrival`.
     Arrival(u64),
     /// A message from the history thread.
@@ -38,6 +40,7 @@ impl RelayNotice {
             Self::Arrival(_) | Self::Unstored(_) => true,
             Self::Cluster(_)
             | Self::ClaimsLapsed(_)
+            | Self::Probe(_)
             | Self::Archive(_)
             | Self::ArchivePage(..)
             | Self::PageFailed(_)

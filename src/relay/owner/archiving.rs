@@ -141,7 +141,7 @@ impl Owner {
     pub(super) fn drop_unstored(&mut self, sent: &mut RelayMailQueue, from: CoreId, owned: &OwnedBatch) {
         // The publisher's core has already begun and ended these claims.
         for (index, event) in owned.batch.events().enumerate() {
-            self.commands.claim(from, &owned.claims, index, &event);
+            self.commands.claim(sent, from, &owned.claims, index, &event);
         }
         sent.extend(owned.acknowledge.map(|receipt| (from, RelayNotice::Unstored(receipt).into())));
         let OwnedBatch { acknowledge, routed, .. } = *owned;

@@ -15,7 +15,8 @@ use crate::ops::metrics::{CommandOutcome, CoreMetrics};
 
 use crate::relay::error::Code;
 use crate::relay::event::{Batch, Event};
-use crate::relay::mail::claim::{ClaimNote, Claimant};
+use crate::relay::mail::claim::{ClaimNote, Claimant, PROBED_CLAIMANTS_MAX};
+use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::{Command, OwnedBatch, RelayMail, RelayMailQueue, Routed};
 use crate::relay::owner::claims::{Claimants, Claims};
 
@@ -54,20 +55,32 @@ impl OwnerCommands {
     }
 
     /// Applies the claim changes that belong to the event at `index` of a batch from the core `from`.
-    pub(super) fn claim(&mut self, from: CoreId, notes: &[ClaimNote], index: usize, event: &Event<'_>) {
+    pub(super) fn claim(&mut self, sent: &mut RelayMailQueue, from: CoreId, notes: &[ClaimNote], index: usize, event: &Event<'_>) {
         let Some(session) = event.session() else { return };
         let first = notes.partition_point(|note| (note.event as usize) < index);
         for note in notes.iter().skip(first).take_while(|note| note.event as usize == index) {
             let at = (from, note.conn);
             match &note.begins {
-                Some((name, control)) => self.claims.begin(name, Claimant { at, control: control.clone() }),
+                Some((name, control)) => {
+                    self.claims.begin(name, Claimant { at, control: control.clone() });
+                    self.probe_claimants(sent, session, Some(at));
+                }
                 None => self.claims.end(session, at),
             }
         }
     }
 
-    pub(super) fn restore(&mut self, claimant: &Claimant, sessions: Vec<Arc<str>>) {
-        sessions.into_iter().for_each(|session| self.claims.restore(session, claimant.clone()));
+    pub(super) fn restore(&mut self, sent: &mut RelayMailQueue, claimant: &Claimant, sessions: Vec<Arc<str>>) {
+        for session in sessions {
+            self.claims.restore(Arc::clone(&session), claimant.clone());
+            self.probe_claimants(sent, &session, Some(claimant.at));
+        }
+    }
+
+    /// Has a session's newest claimants checked, because one may be a connection that died without a notice.
+    fn probe_claimants(&self, sent: &mut RelayMailQueue, session: &str, except: Option<(CoreId, ConnId)>) {
+        let others = self.claims.all(session).iter().rev().map(|claimant| claimant.at).filter(|at| Some(*at) != except);
+        sent.extend(others.take(PROBED_CLAIMANTS_MAX).map(|(core, conn)| (core, RelayNotice::Probe(conn).into())));
     }
 
     pub(super) fn claimants(&self, session: &str) -> &[Claimant] {
@@ -87,9 +100,13 @@ impl OwnerCommands {
             return;
         }
         let event = batch.event(0);
-        let target = match self.claims.of(event.session().unwrap_or_default()) {
+        let session = event.session().unwrap_or_default();
+        let target = match self.claims.of(session) {
             Claimants::None => Err((Code::NoRoute, NO_CLAIMANT)),
-            Claimants::Several => Err((Code::Ambiguous, SEVERAL_CLAIMANTS)),
+            Claimants::Several => {
+                self.probe_claimants(sent, session, None);
+                Err((Code::Ambiguous, SEVERAL_CLAIMANTS))
+            }
             Claimants::Only(claimant) if claimant.control.accepts(event.kind()) => Ok(claimant.at),
             Claimants::Only(_) => Err((Code::Unsupported, NOT_ACCEPTED)),
         };

@@ -283,7 +283,7 @@ impl Owner {
                 OwnerInput::ReadPage(request) => self.read_page(parser, sent, from, *request, &mut spent),
                 OwnerInput::RestoreClaims(claimant, sessions) => {
                     spent.events += sessions.len();
-                    self.commands.restore(&claimant, sessions);
+                    self.commands.restore(sent, &claimant, sessions);
                 }
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
@@ -393,7 +393,7 @@ impl Owner {
                 notes.resize(index, SessionNote::default());
                 notes.push(session_note(&self.directory, written));
             }
-            self.commands.claim(*from, &owned.claims, index, &event);
+            self.commands.claim(sent, *from, &owned.claims, index, &event);
             *next += 1;
         }
         OwnerStep::Done

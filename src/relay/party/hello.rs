@@ -115,6 +115,8 @@ pub struct Party {
     /// `None` until the client has sent its hello.
     pub hello: Option<Box<Hello>>,
     pub claims: ClaimedSessions,
+    /// The claims that route no commands while the client is silent.
+    pub suspended: ClaimedSessions,
     /// Whether reading is paused until the previous message has been handled.
     pub awaiting: bool,
     /// Whether the client has published events since its last ping.
@@ -312,6 +314,7 @@ mod tests {
             since: humantime::parse_rfc3339("2026-01-01T00:00:00Z").unwrap(),
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
+            suspended: ClaimedSessions::default(),
             awaiting: false,
             published: false,
         };

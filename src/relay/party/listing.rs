@@ -266,6 +266,7 @@ mod tests {
             since: std::time::UNIX_EPOCH,
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
+            suspended: ClaimedSessions::default(),
             awaiting: false,
             published: false,
         };

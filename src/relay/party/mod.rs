@@ -8,3 +8,4 @@ pub(super) mod reconnect;
 pub mod request;
 pub mod roster;
 pub mod socket;
+mod silence;

@@ -39,7 +39,8 @@ impl Parties {
     }
 
     pub fn open(&mut self, conn: ConnId, since: SystemTime) {
-        let party = Party { since, hello: None, claims: ClaimedSessions::default(), awaiting: false, published: false };
+        let (claims, suspended) = Default::default();
+        let party = Party { since, hello: None, claims, suspended, awaiting: false, published: false };
         self.by_conn.insert(conn, party);
     }
 
@@ -127,6 +128,7 @@ impl Parties {
     /// Ends the claims of a client that is being disconnected. It can receive no more commands, although its socket may
     /// still be open.
     pub fn on_disconnecting(&mut self, conn: ConnId) {
+        self.take_suspended(conn);
         if let Some(party) = self.by_conn.get_mut(conn) {
             let claims = std::mem::take(&mut party.claims);
             self.schedule_withdrawal(conn, claims);
@@ -135,12 +137,31 @@ impl Parties {
 
     /// Removes a closed connection and schedules the withdrawal of its claims.
     pub fn on_gone(&mut self, conn: ConnId) {
+        self.take_suspended(conn);
         let Some(party) = self.by_conn.remove(conn) else { return };
         if let Some(hello) = &party.hello {
             self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
             self.shared.remember(&self.metrics, hello.footprint(), 0);
         }
         self.schedule_withdrawal(conn, party.claims);
+    }
+
+    /// Withdraws a client's claims and keeps their names. Unlike [`Self::end_claims`], this withdraws all at once,
+    /// because the client's next event may claim one of the sessions again.
+    pub(super) fn suspend_claims(&mut self, conn: ConnId, sent: &mut RelayMailQueue) {
+        let Some(Party { claims, suspended, .. }) = self.by_conn.get_mut(conn) else { return };
+        let before = claims.bytes() + suspended.bytes();
+        let sessions = std::iter::from_fn(|| claims.pop_oldest()).inspect(|session| drop(suspended.begin(session)));
+        withdraw(&self.shared, conn, sessions, sent);
+        self.shared.remember(&self.metrics, before, suspended.bytes());
+    }
+
+    /// Removes and returns the sessions of a client's suspended claims, oldest first.
+    pub(super) fn take_suspended(&mut self, conn: ConnId) -> Vec<Arc<str>> {
+        let party = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty());
+        let Some(Party { suspended, .. }) = party else { return Vec::new() };
+        self.shared.remember(&self.metrics, suspended.bytes(), 0);
+        std::iter::from_fn(|| suspended.pop_oldest()).collect()
     }
 
     fn schedule_withdrawal(&mut self, conn: ConnId, claims: ClaimedSessions) {
@@ -156,24 +177,30 @@ impl Parties {
         while left > 0
             && let Some((conn, claims)) = self.disconnected.front_mut()
         {
-            let conn = *conn;
             let before = claims.bytes();
-            let mut by_owner: Vec<Vec<Box<str>>> = vec![Vec::new(); self.shared.owners.cores()];
-            while left > 0
-                && let Some(session) = claims.pop_oldest()
-            {
-                left -= 1;
-                let owner = self.shared.owners.owner_of(session.as_bytes());
-                if let Some(sessions) = by_owner.get_mut(usize::from(owner.0)) {
-                    sessions.push(Box::from(&*session));
-                }
-            }
+            let sessions = std::iter::from_fn(|| claims.pop_oldest()).take(left);
+            left -= withdraw(&self.shared, *conn, sessions, sent);
             self.shared.remember(&self.metrics, before, claims.bytes());
             if claims.is_empty() {
                 self.disconnected.pop_front();
             }
-            let ended = (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty());
-            sent.extend(ended.map(|(to, sessions)| (to, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }))));
         }
     }
+}
+
+/// Tells the owners of `sessions` that a connection no longer claims them. Returns the number of sessions.
+fn withdraw(
+    shared: &Shared,
+    conn: ConnId,
+    sessions: impl Iterator<Item = Arc<str>>,
+    sent: &mut RelayMailQueue,
+) -> usize {
+    let mut by_owner: Vec<Vec<Box<str>>> = vec![Vec::new(); shared.owners.cores()];
+    for session in sessions {
+        by_owner[usize::from(shared.owners.owner_of(session.as_bytes()).0)].push(Box::from(&*session));
+    }
+    let count = by_owner.iter().map(Vec::len).sum();
+    let ended = (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty());
+    sent.extend(ended.map(|(to, sessions)| (to, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }))));
+    count
 }

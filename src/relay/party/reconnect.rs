@@ -14,11 +14,13 @@ use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::{OwnerInput, RelayMail};
 
 impl Relay {
-    /// Restores the claims of a client that has just sent its hello.
+    /// Restores the claims of a client that has just sent its hello, and probes its earlier connections.
     pub(in crate::relay) fn on_client_connected(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(client) = self.parties.get(conn).and_then(|party| party.hello.as_ref()?.client()) else { return };
         let now_ms = milliseconds(out.time_of_day());
-        let sessions = self.shared.counts.lapsed_claims.connect(client, (self.core, conn), now_ms);
+        let (earlier, sessions) = self.shared.counts.lapsed_claims.connect(client, (self.core, conn), now_ms);
+        self.sent.extend(earlier.map(|(core, conn)| (core, RelayNotice::Probe(conn).into())));
+        self.announce_client(client);
         self.restore_claims(conn, sessions);
     }
 

@@ -60,9 +60,13 @@ impl Relay {
         message: Message<'_>,
     ) -> Flow {
         let Some(party) = self.parties.get(conn) else { return Flow::Continue };
+        let awaits_hello = party.hello.is_none();
+        if !party.suspended.is_empty() {
+            self.resume_claims(conn);
+        }
         let principal = self.principals.get(conn).cloned();
         match message {
-            Message::Text(text) if party.hello.is_none() => {
+            Message::Text(text) if awaits_hello => {
                 self.handle_hello(out.outbox(), conn, &text, principal.as_deref());
                 self.on_client_connected(out.out(), conn);
             }
@@ -136,6 +140,9 @@ impl Relay {
                     return self.throttle(out.outbox(), conn, text, at);
                 }
                 let claim = self.parties.publish(conn, &event);
+                if claim.is_some() {
+                    out.outbox().tolerate_silence(conn, true);
+                }
                 let bytes = event.raw().len();
                 self.ingest.push_websocket_event(&self.shared, event, claim);
                 // Check the backpressure before `end_excess_claims` can send the event.
@@ -170,6 +177,7 @@ impl Relay {
             return refuse_hello(out, conn, HelloError { code: Code::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
         }
         out.disarm(conn);
+        out.tolerate_silence(conn, hello.role.emits());
         self.parties.set_hello(conn, hello);
         self.reader.add_consumer(conn, Binding::WebSocket);
         let hello = discovery::hello(&self.shared.instance, self.advertised_store());
@@ -224,6 +232,7 @@ impl Relay {
         let Some(party) = self.parties.get(conn) else { return };
         let grants = principal.map(|principal| &ActivityGrants::of(principal).read);
         let (consumers, now) = (self.reader.consumers(), out.out().now());
+        let has_claims = !party.claims.is_empty();
         let may_command = principal.is_none_or(|principal| !ActivityGrants::of(principal).command.is_empty());
         let roster_grants = || principal.map(|principal| ActivityGrants::of(principal).roster());
         match (Requester { shared: &self.shared, consumers, party, conn, now, grants, may_command }).read(text) {
@@ -238,6 +247,10 @@ impl Relay {
                 self.reader.push_frame(out.outbox(), conn, &pong);
             }
             FrameRequest::Subscribe(spec) => {
+                // A subscriber without a claim is taken for a consumer, which must answer pings.
+                if !has_claims {
+                    out.outbox().tolerate_silence(conn, false);
+                }
                 self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
                 self.subscribe(out.outbox(), conn, spec);

@@ -84,6 +84,9 @@ impl<S: Service> ServiceHost<S> {
             Some(Silence::Ping(next) | Silence::Until(next)) => {
                 conn.set_deadline(next);
                 conn.schedule_upload_check();
+                if is_read && matches!(&conn.protocol, ProtocolState::WebSocket(protocol) if protocol.is_silent()) {
+                    conn.raise_alarm();
+                }
             }
             // The close handshake's timeout counts from the last write progress.
             None => {

@@ -1,0 +1,90 @@
+//! Scenarios in which an agent's connection dies without a notice. They run on one relay and across a cluster.
+
+use serde_json::json;
+
+use super::{Relay, Ws, command, event, opcode, wait_until};
+
+const CONTROL: &str = r#"{"control":{"accepts":["control.cancel"]}}"#;
+
+fn claim(relay: &Relay, name: &str, capabilities: &str, session: &str) -> Ws {
+    let mut agent = Ws::hello_with(relay, "emitter", name, capabilities);
+    agent.text(event(session, 0).build());
+    agent.sync();
+    agent
+}
+
+/// Returns the agents that claim a session.
+fn claimants(client: &mut Ws, session: &str) -> Vec<String> {
+    client.text(r#"{"type":"roster","id":"r"}"#);
+    let roster = client.json();
+    let entries = roster["entries"].as_array().unwrap().iter().filter(|entry| entry["session"] == session);
+    entries.map(|entry| entry["agent"].as_str().unwrap().to_owned()).collect()
+}
+
+fn expect_routed(sender: &mut Ws, session: &str, to: &mut Ws) {
+    let sent = command("control.cancel", session).build();
+    sender.text(&sent);
+    sender.sync();
+    to.expect(&[sent]);
+}
+
+fn expect_ambiguous(sender: &mut Ws, session: &str) {
+    sender.text(command("control.cancel", session).build());
+    sender.expect_error("ambiguous");
+}
+
+/// Checks that the relay has pinged a connection and then closed it.
+fn expect_probed_and_closed(dead: &mut Ws) {
+    assert_eq!(dead.recv().opcode, opcode::PING);
+    while let Some(frame) = dead.next_frame() {
+        assert_eq!(frame.opcode, opcode::PING);
+    }
+}
+
+/// Connects agents to `old`, lets them fall silent, and connects their successors to `new`. Each case has its own
+/// session, and all run at once, because a probe takes ten seconds.
+pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
+    let mut sender = Ws::hello(new, "consumer", "page");
+    let mut dead_waiting = claim(old, "waiting", CONTROL, "waiting");
+    let mut dead_publishing = claim(old, "first", CONTROL, "publishing");
+    let mut send_only = claim(old, "send-only", "{}", "send-only");
+    let mut live = claim(old, "live", CONTROL, "shared");
+    let mut dies_later = claim(old, "early", CONTROL, "overlap");
+    assert_eq!(claimants(&mut sender, "overlap"), ["early"]);
+
+    let mut rival = claim(new, "rival", CONTROL, "shared");
+    let mut overlapping = claim(new, "late", CONTROL, "overlap");
+    for answering in [&mut live, &mut dies_later] {
+        assert_eq!(answering.recv().opcode, opcode::PING);
+        answering.frame(true, opcode::PONG, b"");
+        answering.sync();
+    }
+    expect_ambiguous(&mut sender, "overlap");
+    assert_eq!(overlapping.recv().opcode, opcode::PING);
+    overlapping.sync();
+    let mut waiting = Ws::hello_with(new, "emitter", "waiting", CONTROL);
+    let mut publishing = claim(new, "second", CONTROL, "publishing");
+    let mut reader = claim(new, "reader", CONTROL, "send-only");
+
+    [&mut dead_waiting, &mut dead_publishing, &mut dies_later].into_iter().for_each(expect_probed_and_closed);
+    wait_until("the waiting agent has its claim back", || {
+        let connections = new.get("/connections").text();
+        claimants(&mut sender, "waiting") == ["waiting"] && connections.contains(&json!(["waiting"]).to_string())
+    });
+    expect_routed(&mut sender, "waiting", &mut waiting);
+    let successors =
+        [("publishing", "second", &mut publishing), ("overlap", "late", &mut overlapping), ("send-only", "reader", &mut reader)];
+    for (session, name, agent) in successors {
+        wait_until("only the successor claims the session", || claimants(&mut sender, session) == [name]);
+        expect_routed(&mut sender, session, agent);
+    }
+    expect_ambiguous(&mut sender, "shared");
+    [&mut live, &mut rival].into_iter().for_each(Ws::sync);
+
+    // The publisher that does not read was not disconnected. A mere pong restores its claim.
+    drop(reader);
+    wait_until("the session has no claimant", || claimants(&mut sender, "send-only").is_empty());
+    send_only.frame(true, opcode::PONG, b"");
+    wait_until("the claim is restored", || claimants(&mut sender, "send-only") == ["send-only"]);
+    expect_routed(&mut sender, "send-only", &mut send_only);
+}
