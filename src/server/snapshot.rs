@@ -9,6 +9,7 @@
 //!
 //! The file is written as `PATH.new`, synced and renamed. Startup verifies the checksum before it restores anything,
 //! and then renames the file to `PATH.read`, so that it is loaded only once. A killed process writes no snapshot.
+//! A file that could not be loaded stays at `PATH` until shutdown, which renames it to `PATH.unreadable`.
 //!
 //! With `AEP_HISTORY`, startup moves the events into the database instead, and later snapshots hold only claims.
 //!
@@ -68,7 +69,7 @@ pub(super) fn restore(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, 
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
-            warn!(%error, path = %path.display(), "cannot load AEP_SNAPSHOT, so the relay starts with no events and will overwrite the file at shutdown")
+            warn!(%error, path = %path.display(), "cannot load AEP_SNAPSHOT, so the relay starts with no events; at shutdown, it will keep the file under another name")
         }
     }
     loaded.is_ok()
@@ -173,8 +174,26 @@ fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::R
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, create_private(&unfinished)?);
     let counts = encode(&mut file, directories, claims)?;
     file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    set_aside(path)?;
     fs::rename(unfinished, path)?;
     Ok(counts)
+}
+
+/// Renames a file that startup has left at the snapshot's path, because it may be the only copy of its events.
+fn set_aside(path: &Path) -> io::Result<()> {
+    if !path.is_file() {
+        return Ok(());
+    }
+    let mut kept = with_suffix(path, "unreadable");
+    for number in 2_u64.. {
+        if fs::symlink_metadata(&kept).is_err() {
+            break;
+        }
+        kept = with_suffix(path, &format!("unreadable.{number}"));
+    }
+    fs::rename(path, &kept)?;
+    warn!(path = %kept.display(), "renamed the snapshot that was not loaded; delete it if you do not need its events");
+    Ok(())
 }
 
 fn encode(out: impl Write, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {

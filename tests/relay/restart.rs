@@ -93,7 +93,7 @@ fn the_next_process_tells_what_the_last_one_did() {
 }
 
 #[test]
-fn what_cannot_be_used_is_left_alone() {
+fn an_unreadable_snapshot_is_reported_and_left_in_place() {
     let snapshot = Snapshot::new("broken");
     let mut relay = snapshot.relay(|_| {});
     relay.publish(&[event("a", 1).build()]);
@@ -119,6 +119,31 @@ fn what_cannot_be_used_is_left_alone() {
     }
     fs::write(snapshot.path(), whole).unwrap();
     assert_eq!(snapshot.relay(|_| {}).count("sessions"), 1);
+}
+
+#[test]
+fn shutdown_keeps_every_unreadable_snapshot_beside_the_new_one() {
+    for history in ["off", "on"] {
+        let snapshot = Snapshot::new(&format!("kept-{history}"));
+        let start = || {
+            snapshot.relay(|options| {
+                options.env("AEP_HISTORY", history).env("AEP_DATA_DIR", snapshot.0.display());
+            })
+        };
+        let kept = [("unreadable", "{\"aep-relay-snapshot\":99}\n"), ("unreadable.2", "damaged"), ("unreadable.3", "")];
+        for (_, content) in kept {
+            fs::write(snapshot.path(), content).unwrap();
+            let mut relay = start();
+            relay.publish(&[event("a", 1).build()]);
+            assert!(relay.term().success());
+        }
+        let mut relay = start();
+        assert_eq!(relay.get("/history").json()["sessions"][0]["session"], "a");
+        assert!(relay.term().success());
+        let read = |suffix| fs::read_to_string(format!("{}.{suffix}", snapshot.path().display())).ok();
+        kept.iter().for_each(|(suffix, content)| assert_eq!(read(*suffix).as_deref(), Some(*content)));
+        assert_eq!(read("unreadable.4"), None, "a snapshot that was loaded is not set aside");
+    }
 }
 
 #[test]
