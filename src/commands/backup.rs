@@ -1,4 +1,4 @@
-//! `aep-relay backup DIR`: copies the databases and prints the path of each copy.
+//! `aep-relay backup DIR` and `aep-relay restore DIR`: copy the databases and print the path of each copy.
 
 use std::error::Error;
 use std::io::{self, Write};
@@ -18,6 +18,13 @@ pub(super) fn run(target: &Path, config: &Config, out: &mut dyn Write) -> Result
     }
     for copy in backup::copy(&config.data_dir, target)? {
         writeln!(out, "{}", copy.display())?;
+    }
+    Ok(())
+}
+
+pub(super) fn restore(source: &Path, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    for database in backup::restore(source, &config.data_dir)? {
+        writeln!(out, "{}", database.display())?;
     }
     Ok(())
 }

@@ -61,6 +61,7 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         #[cfg(feature = "client")]
         Subcommand::Notify(ref command) => client::notify::run(command, config),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
+        Subcommand::Restore(ref source) => backup::restore(source, config, &mut io::stdout()).map(|()| 0),
         Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
     }
 }

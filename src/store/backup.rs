@@ -1,19 +1,20 @@
-//! Copies the SQLite databases of a data directory, whether or not a relay is using them.
+//! Copies the SQLite databases of a data directory, whether or not a relay is using them, and puts such copies
+//! back.
 //!
 //! `VACUUM INTO` reads one consistent snapshot and does not block the writer. SQLite's backup API instead restarts at
 //! every write by another process, so it may never finish on a busy relay.
 
 use std::error::Error;
 use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::ErrorKind;
 use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags};
 
-use super::LOCK;
-use super::directory::DataDirectory;
+use super::directory::{self, DataDirectory};
 use super::history::{self, HISTORY_FILE};
+use super::{LOCK, StoreError, accounts};
 
 /// The session transport's database in a data directory.
 pub(crate) const DELIVERY_FILE: &str = "delivery.db";
@@ -28,41 +29,93 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// The copies get their final names only after all of them are complete and on disk.
 pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
-    let names = databases_in(source)?;
+    let names = databases_in(source, "back up", "set --data-dir to the relay's data directory")?;
     check_unused(target)?;
     // The lock keeps relays and other backups out of the target.
     let _lock = DataDirectory::create_and_lock(target, LOCK)?;
     check_unused(target)?;
-    let partial = |name: &str| target.join(format!("{name}.partial"));
-    let remove_partial = || names.iter().for_each(|name| drop(fs::remove_file(partial(name))));
-    remove_partial();
-    for name in &names {
-        let database = source.join(name);
-        vacuum_into(&database, &partial(name)).map_err(|error| {
-            remove_partial();
-            format!("cannot copy {} to {}: {error}; no backup was made", database.display(), target.display())
-        })?;
-    }
-    let renamed = names.iter().try_for_each(|name| fs::rename(partial(name), target.join(name)));
-    renamed.and_then(|()| File::open(target)?.sync_all()).map_err(|error| {
+    write_partial_copies(&names, source, target).map_err(|error| format!("{error}; no backup was made"))?;
+    let finished = put_in_place(&names, target).map_err(|error| {
         format!("cannot finish the backup in {}: {error}; do not use this backup", target.display())
-    })?;
-    Ok(names.iter().map(|name| target.join(name)).collect())
+    });
+    Ok(finished?)
 }
 
-fn databases_in(source: &Path) -> Result<Vec<&'static str>, String> {
-    let unreadable = |error| format!("cannot read {}: {error}; check --data-dir and its permissions", source.display());
+/// Replaces the databases in the data directory `target` with those in `source`, which may be the same directory.
+/// Returns the paths of the replaced databases.
+///
+/// Each restore gives the databases new cursors, so a backup can be restored any number of times.
+pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
+    let names = databases_in(source, "restore", "name a directory that `aep-relay backup` has written")?;
+    let locks = names.iter().map(|name| DataDirectory::create_and_lock(target, lock_of(name)));
+    let _locks = locks.collect::<Result<Vec<_>, _>>().map_err(|error| match error {
+        StoreError::Locked(path, _) => format!("a relay is using {}; stop it first", path.display()),
+        error => error.to_string(),
+    })?;
+    // SQLite takes a truncated file for an empty database, which must not replace a real one.
+    if let Some(empty) = names.iter().map(|name| source.join(name)).find(|path| fs::metadata(path).is_ok_and(|file| file.len() <= 1)) {
+        return Err(format!("{} is empty; nothing was restored", empty.display()).into());
+    }
+    write_partial_copies(&names, source, target).map_err(|error| format!("{error}; nothing was restored"))?;
+    let finished = put_in_place(&names, target).map_err(|error| {
+        format!("cannot finish the restore in {}: {error}; repeat it before you start the relay", target.display())
+    });
+    Ok(finished?)
+}
+
+fn lock_of(database: &str) -> &'static str {
+    match database {
+        ACCOUNTS_FILE => accounts::LOCK,
+        HISTORY_FILE => history::LOCK,
+        _ => LOCK,
+    }
+}
+
+fn databases_in(source: &Path, action: &str, advice: &str) -> Result<Vec<&'static str>, String> {
+    let unreadable = |error| format!("cannot read {}: {error}; {advice}, and check its permissions", source.display());
     let mut names = Vec::new();
     for name in DATABASES {
         names.extend(source.join(name).try_exists().map_err(unreadable)?.then_some(name));
     }
     if names.is_empty() {
-        return Err(format!(
-            "no database to back up in {}; set --data-dir to the relay's data directory",
-            source.display()
-        ));
+        return Err(format!("no database to {action} in {}; {advice}", source.display()));
     }
     Ok(names)
+}
+
+fn partial(target: &Path, name: &str) -> PathBuf {
+    target.join(format!("{name}.partial"))
+}
+
+/// Copies every database to a temporary name in `target`, or none of them.
+fn write_partial_copies(names: &[&str], source: &Path, target: &Path) -> Result<(), String> {
+    let remove_all = || names.iter().for_each(|name| drop(fs::remove_file(partial(target, name))));
+    remove_all();
+    names.iter().try_for_each(|name| {
+        let database = source.join(name);
+        vacuum_into(&database, &partial(target, name)).map_err(|error| {
+            remove_all();
+            format!("cannot copy {} to {}: {error}", database.display(), target.display())
+        })
+    })
+}
+
+/// Gives the copies their final names, and returns their paths.
+fn put_in_place(names: &[&str], target: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let directory = File::open(target)?;
+    for name in names {
+        // SQLite would apply the replaced database's log to the copy, so the log must be gone first.
+        for suffix in ["-wal", "-shm", "-journal"] {
+            match fs::remove_file(target.join(format!("{name}{suffix}"))) {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        directory.sync_all()?;
+        fs::rename(partial(target, name), target.join(name))?;
+    }
+    directory.sync_all()?;
+    Ok(names.iter().map(|name| target.join(name)).collect())
 }
 
 /// Refuses a target that holds a database, or a leftover journal that SQLite would apply to the copy.
@@ -85,7 +138,7 @@ fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
         Connection::open_with_flags(&database, flags)?
     };
     // SQLite accepts an empty file and keeps its mode.
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&copy)?;
+    let file = directory::create_new(&copy)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
     // Otherwise the copy has stale rows in the unused space of its pages, which an erasure cannot reach.
     connection.pragma_update(None, "secure_delete", true)?;

@@ -32,7 +32,8 @@ pub(super) fn create_private(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-fn create_new(path: &Path) -> io::Result<File> {
+/// Creates a file like [`create_private`], but fails if it exists.
+pub(super) fn create_new(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let directory = fs::metadata(path.with_file_name("."))?;
     if file.metadata()?.uid() == 0 && directory.uid() != 0 {

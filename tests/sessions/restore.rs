@@ -1,7 +1,7 @@
 //! Cursors after an older database is put back: the client is told of the loss, and receives every new event.
 
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 
@@ -57,46 +57,94 @@ fn expect_notices(server: &Server, lost: &[(Value, Value); 2]) {
     }
 }
 
-/// Copies the database of a stopped relay with `back_up`, does more work, and restores the copy with `after_restore`.
-fn restore_sqlite(back_up: impl FnOnce(&Server, &str), after_restore: impl FnOnce(&str)) {
+fn run(server: &Server, arguments: &[&str]) -> Output {
+    Options::default().env("AEP_DATA_DIR", server.directory().display()).command().args(arguments).output().unwrap()
+}
+
+#[track_caller]
+fn succeed(server: &Server, arguments: &[&str]) {
+    let output = run(server, arguments);
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn back_up(server: &Server, copy: &str) {
+    succeed(server, &["backup", copy]);
+}
+
+fn copy_file(server: &Server, copy: &str) {
+    assert!(!server.directory().join("delivery.db-wal").exists());
+    fs::create_dir(copy).unwrap();
+    fs::copy(server.directory().join("delivery.db"), format!("{copy}/delivery.db")).unwrap();
+}
+
+fn put_file_back(server: &Server, copy: &str) {
+    fs::copy(format!("{copy}/delivery.db"), server.directory().join("delivery.db")).unwrap();
+    for name in ["delivery.db-wal", "delivery.db-shm"] {
+        fs::remove_file(server.directory().join(name)).unwrap();
+    }
+}
+
+/// Saves a stopped relay's database. Then, `rounds` times, does more work, kills the relay and restores the copy.
+fn restore_sqlite(save: fn(&Server, &str), rounds: usize, restore: impl Fn(&Server, &str)) {
     let mut server = Server::plain();
-    let path = |name: &str| server.directory().join(name).to_str().unwrap().to_owned();
-    let (database, copy) = (path("delivery.db"), path("copy"));
+    let copy = server.directory().join("copy").to_str().unwrap().to_owned();
     subscribe(&server);
     assert!(server.term().success());
-    back_up(&server, &copy);
+    save(&server, &copy);
     server.crash();
-    let lost = work(&server);
-    server.kill();
-    fs::copy(format!("{copy}/delivery.db"), &database).unwrap();
-    for suffix in ["-wal", "-shm"] {
-        fs::remove_file(format!("{database}{suffix}")).unwrap();
+    for _ in 0..rounds {
+        let lost = work(&server);
+        server.kill();
+        restore(&server, &copy);
+        server.crash();
+        expect_notices(&server, &lost);
     }
-    after_restore(&database);
-    server.crash();
-    expect_notices(&server, &lost);
 }
 
 #[test]
-fn a_restored_backup_reuses_no_cursor() {
-    let back_up = |server: &Server, copy: &str| {
-        let mut command = Options::default().env("AEP_DATA_DIR", server.directory().display()).command();
-        assert!(command.args(["backup", copy]).output().unwrap().status.success());
-    };
-    restore_sqlite(back_up, |_| {});
+fn a_backup_that_is_copied_back_by_hand_reuses_no_cursor() {
+    restore_sqlite(back_up, 1, put_file_back);
 }
 
 #[test]
-fn a_restored_file_copy_reuses_no_cursor_after_the_manuals_statement() {
-    let back_up = |server: &Server, copy: &str| {
-        assert!(!server.directory().join("delivery.db-wal").exists());
-        fs::create_dir(copy).unwrap();
-        fs::copy(server.directory().join("delivery.db"), format!("{copy}/delivery.db")).unwrap();
-    };
-    restore_sqlite(back_up, |database| {
-        let skip = statement("sessions.md", "UPDATE session SET sequence_reserved");
-        rusqlite::Connection::open(database).unwrap().execute(&skip, []).unwrap();
+fn a_backup_or_a_file_copy_reuses_no_cursor_however_often_it_is_restored() {
+    for save in [back_up, copy_file] {
+        restore_sqlite(save, 3, |server, copy| succeed(server, &["restore", copy]));
+    }
+}
+
+#[test]
+fn a_data_directory_that_is_restored_onto_itself_reuses_no_cursor() {
+    restore_sqlite(copy_file, 1, |server, copy| {
+        put_file_back(server, copy);
+        succeed(server, &["restore", server.directory().to_str().unwrap()]);
     });
+}
+
+#[test]
+fn a_refused_restore_changes_nothing() {
+    let mut server = Server::plain();
+    let copy = server.directory().join("copy").to_str().unwrap().to_owned();
+    back_up(&server, &copy);
+    subscribe(&server);
+    let kept = task();
+    server.submit(std::slice::from_ref(&kept));
+    let refused = |server: &Server, source: &str, reason: &str| {
+        let output = run(server, &["restore", source]);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+    };
+    refused(&server, &copy, "stop it first");
+    server.kill();
+    refused(&server, &format!("{copy}/missing"), "no database to restore");
+    let whole = fs::read(format!("{copy}/delivery.db")).unwrap();
+    // The intact database comes first, and must not be restored alone.
+    for broken in [&[][..], b"not a database", &whole[..whole.len() / 2]] {
+        fs::write(format!("{copy}/accounts.db"), broken).unwrap();
+        refused(&server, &copy, "nothing was restored");
+    }
+    server.crash();
+    assert_eq!(Stream::open(&server, MODES[0]).skip_to("task.submitted")["id"], kept["id"]);
 }
 
 #[test]

@@ -49,7 +49,7 @@ pub use crate::store::error::SqlError;
 pub use database::AccountsDatabase;
 
 /// The lock file that keeps a second relay from using the SQLite accounts. CLI commands ignore it.
-const LOCK: &str = "accounts.lock";
+pub(super) const LOCK: &str = "accounts.lock";
 
 /// Limits and timeouts of the account database.
 #[derive(Debug, Clone, Copy)]

@@ -74,7 +74,7 @@ use segments::SegmentTable;
 /// The database's name in the data directory.
 pub(crate) const HISTORY_FILE: &str = "history.db";
 const LOG_FILE: &str = "history.db-wal";
-const LOCK: &str = "history.lock";
+pub(super) const LOCK: &str = "history.lock";
 /// How many processes are remembered. A cursor of an earlier one gets a gap notice.
 const PROCESSES_MAX: i64 = 1024;
 /// Each segment has two statements for reading.

@@ -3,10 +3,9 @@
 //! [`super::CliCommand`] and the types of its arguments are released, so they cannot gain variants or fields. The types
 //! here are private to the crate. `Config::arguments` carries them to `commands/`.
 
-#[cfg(feature = "client")]
 use std::path::PathBuf;
 
-use clap::{ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command, value_parser};
 
 #[cfg(feature = "client")]
 use super::erase::{self, EraseCommand};
@@ -31,6 +30,8 @@ pub(crate) enum Subcommand {
     Notify(NotifyCommand),
     CopySessions,
     Migrate,
+    /// Restores the backup in this directory.
+    Restore(PathBuf),
 }
 
 impl Subcommand {
@@ -41,7 +42,7 @@ impl Subcommand {
             Self::Hook(command) => Some(&mut command.url),
             Self::Erase(command) => Some(&mut command.url),
             Self::Notify(command) => Some(&mut command.url),
-            Self::CopySessions | Self::Migrate => None,
+            Self::CopySessions | Self::Migrate | Self::Restore(_) => None,
         }
     }
 }
@@ -79,6 +80,7 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
         (erase::command(), SettingScope::Client),
         (copy_sessions(), SettingScope::CopySessions),
         (migrate(), SettingScope::Migrate),
+        (restore(), SettingScope::Backup),
     ]
 }
 
@@ -98,6 +100,18 @@ fn migrate() -> Command {
          upgraded tables. Exit status: 0 on success, 1 on failure.\n\n\
          Example:\n  AEP_SESSION_DATABASE_URL=postgres://owner@db.example/relay aep-relay migrate",
     )
+}
+
+fn restore() -> Command {
+    let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
+    Command::new("restore")
+        .about("Replace the databases with those of a backup")
+        .arg(directory.help("Directory that holds the backup"))
+        .after_help(
+            "Replaces each database in --data-dir that the backup has. Stop the relay first. Clients that resume from \
+             an event after the backup are told of the loss. Exit status: 0 on success, 1 on failure.\n\n\
+             Example:\n  aep-relay restore /var/backups/aep-relay/2026-12-01 --data-dir /var/lib/aep-relay",
+        )
 }
 
 impl CommandArguments {
@@ -123,6 +137,9 @@ impl CommandArguments {
             }
             Some(("copy-sessions", _)) => Self { command: Some(Subcommand::CopySessions), ..none },
             Some(("migrate", _)) => Self { command: Some(Subcommand::Migrate), ..none },
+            Some(("restore", given)) => {
+                Self { command: given.get_one("directory").cloned().map(Subcommand::Restore), ..none }
+            }
             _ => none,
         }
     }
