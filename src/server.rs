@@ -16,6 +16,7 @@ mod manager;
 mod preflight;
 mod process;
 mod reload;
+mod reload_socket;
 mod renewal;
 mod sessions;
 mod shutdown;
@@ -37,6 +38,8 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 pub use embedded::{Server, ServerAddress, ServerBuilder, ServerError};
 pub(crate) use failover::{account_store, lease_store, session_store};
 pub use process::{run, run_with_log};
+#[cfg(feature = "client")]
+pub(crate) use reload_socket::request_reload;
 
 use crate::base::listen_address::ListenAddress;
 use crate::devices::mail::DeviceMail;

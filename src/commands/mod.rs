@@ -60,6 +60,8 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         Subcommand::Erase(ref command) => client::erase::run(command, config, &mut io::stdout()),
         #[cfg(feature = "client")]
         Subcommand::Notify(ref command) => client::notify::run(command, config),
+        #[cfg(feature = "client")]
+        Subcommand::ReloadThrough(ref socket) => operator::reload_through(socket, &mut io::stdout()).map(|()| 0),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
         Subcommand::Restore(ref source) => backup::restore(source, config, &mut io::stdout()).map(|()| 0),
         Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),

@@ -14,8 +14,9 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -50,16 +51,19 @@ pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenA
             socket.listen(BACKLOG)?;
             adopt(&socket.into(), cores)
         }
-        ListenAddress::Unix(path) => {
-            // The lock keeps two processes that start together from replacing each other's socket.
-            let directory = File::open(path.parent().unwrap_or(path))?;
-            directory.lock()?;
-            let socket = bind_unix(path)?;
-            fs::set_permissions(path, Permissions::from_mode(0o600))?;
-            socket.listen(BACKLOG)?;
-            adopt(&socket.into(), cores)
-        }
+        ListenAddress::Unix(path) => adopt(&OwnedFd::from(listen_unix(path)?).into(), cores),
     }
+}
+
+/// Listens on a Unix socket that only this user may connect to.
+pub(crate) fn listen_unix(path: &Path) -> io::Result<UnixListener> {
+    // The lock keeps two processes that start together from replacing each other's socket.
+    let directory = File::open(Path::new(".").join(path).parent().unwrap_or(path))?;
+    directory.lock()?;
+    let socket = bind_unix(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    socket.listen(BACKLOG)?;
+    Ok(OwnedFd::from(socket).into())
 }
 
 fn bind_port_per_core(address: SocketAddr, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {

@@ -73,6 +73,7 @@ use ::mio::{Poll, Waker};
 use crossbeam_channel::unbounded;
 
 pub use self::core::drain::Outcome;
+pub(crate) use self::listener::listen_unix;
 pub(crate) use clock::EngineClock;
 pub use mailbox::post::Poster;
 pub(crate) use thread::ThreadGroup;

@@ -146,6 +146,8 @@ pub struct Config {
     /// The resource limits.
     pub limits: Limits,
     pub(crate) core_settings: CoreSettings,
+    /// The Unix socket on which the process takes reload requests.
+    pub(crate) reload_socket: Option<PathBuf>,
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) history: Option<HistorySettings>,
     pub(crate) failover: FailoverSettings,
@@ -339,6 +341,7 @@ impl Config {
             io_uring: io_uring(&settings)?,
             tls: table::tls::resolve(&settings)?,
             snapshot: settings.path("snapshot")?,
+            reload_socket: settings.path("reload-socket")?,
             cores,
             origins: settings.parsed("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
             hosts: hosts(&settings, host)?,

@@ -33,7 +33,8 @@ pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
 /// Checks that the Unix sockets can be created. At startup, binding them is the check.
 pub(super) fn check_sockets(config: &Config) -> Result<(), String> {
     let admin = config.admin.as_ref().map(|admin| ("AEP_ADMIN", admin.address.clone()));
-    for (setting, address) in [("AEP_LISTEN", config.address())].into_iter().chain(admin) {
+    let reload = config.reload_socket.clone().map(|path| ("AEP_RELOAD_SOCKET", ListenAddress::Unix(path)));
+    for (setting, address) in [("AEP_LISTEN", config.address())].into_iter().chain(admin).chain(reload) {
         let ListenAddress::Unix(path) = address else { continue };
         let checked = SocketAddr::from_pathname(&path).and_then(|_| check_file(config, &path, FileTypeExt::is_socket));
         checked.map_err(|error| unusable(setting, &path, &error, "choose a socket path in a writable directory"))?;

@@ -2,6 +2,7 @@
 //!
 //! A signal that arrives during startup is handled once startup is complete. SIGTERM also ends a wait for NATS.
 
+use std::error::Error;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::reload::ConfigReloader;
 use super::shutdown::ShutdownControl;
-use super::{ShutdownReport, StartedRelay, auth, start};
+use super::{ShutdownReport, StartedRelay, auth, reload_socket, start};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::Outcome;
 use crate::ops::config::Config;
@@ -68,7 +69,7 @@ fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String,
     };
     let running = shutdown::on_signals(on_stop, on_hangup)
         .map_err(|error| format!("cannot install signal handlers: {error}").into())
-        .and_then(|()| start(config, &stop_requested));
+        .and_then(|()| start_with_reload_socket(config, &stop_requested));
     match running.and_then(|running| Ok((on_ready(running.engine.address())?, running))) {
         Ok((message, running)) => announce_and_wait(running, &started, &message),
         Err(error) => {
@@ -77,6 +78,14 @@ fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String,
             ExitCode::FAILURE
         }
     }
+}
+
+fn start_with_reload_socket(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Box<dyn Error>> {
+    // Binding must fail before the snapshot is loaded, because a start that fails writes none.
+    let socket = config.reload_socket.as_deref().map(reload_socket::bind).transpose()?;
+    let running = start(config, stop_requested)?;
+    socket.map(|socket| reload_socket::serve(socket, Arc::clone(&running.reloader))).transpose()?;
+    Ok(running)
 }
 
 /// Prints the startup message and `message`, and serves until the relay has shut down.

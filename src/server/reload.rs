@@ -131,13 +131,8 @@ impl ConfigReloader {
 
     /// Logs, counts and remembers the result of a reload.
     fn report(&self, reloaded: &Result<Vec<&'static str>, ReloadError>) {
-        let outcome = if reloaded.is_ok() { ReloadOutcome::Applied } else { ReloadOutcome::Refused };
+        let (outcome, summary) = summary(reloaded);
         self.metrics.thread(RELOAD).config_reloads.increment(outcome);
-        let summary = match reloaded {
-            Ok(changed) if changed.is_empty() => "no setting has changed".to_owned(),
-            Ok(changed) => changed.join(", "),
-            Err(error) => error.to_string(),
-        };
         match outcome {
             ReloadOutcome::Applied => tracing::info!("configuration reloaded: {summary}"),
             ReloadOutcome::Refused => {
@@ -208,5 +203,14 @@ impl ConfigReloader {
         }
         *self.config.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
         Ok(changed)
+    }
+}
+
+/// Describes the result of a reload: the changed settings, or one line for each reason for the refusal.
+pub(super) fn summary(reloaded: &Result<Vec<&'static str>, ReloadError>) -> (ReloadOutcome, String) {
+    match reloaded {
+        Ok(changed) if changed.is_empty() => (ReloadOutcome::Applied, "no setting has changed".to_owned()),
+        Ok(changed) => (ReloadOutcome::Applied, changed.join(", ")),
+        Err(error) => (ReloadOutcome::Refused, error.to_string()),
     }
 }

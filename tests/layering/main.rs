@@ -167,7 +167,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/",
         ],
     ),
-    (&["thread::sleep"], &["ops/log/", "server/shutdown.rs", "commands/client/"]),
+    (&["thread::sleep"], &["ops/log/", "server/reload_socket.rs", "server/shutdown.rs", "commands/client/"]),
     (
         &["std::process"],
         &[

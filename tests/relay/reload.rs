@@ -324,3 +324,40 @@ fn what_a_reload_changes_is_tested_documented_and_told_by_the_check() {
     let told: BTreeSet<&str> = rows.flat_map(|cell| cell.split("`, `")).map(|name| name.trim_matches('`')).collect();
     assert_eq!(told, reloadable.into_iter().filter(|name| !["token", "admin-token"].contains(name)).collect());
 }
+
+#[test]
+fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
+    let runtime = system_scratch("run");
+    fs::create_dir_all(runtime.join("aep-relay")).unwrap();
+    let unit = include_str!("../../src/kit/aep-relay.service").replace("%t", runtime.to_str().unwrap());
+    let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+    let file = runtime.join("config.toml");
+    let environment = |options: &mut Options| {
+        options.env("AEP_CONFIG", file.display()).env("AEP_RELOAD_SOCKET", value("Environment=AEP_RELOAD_SOCKET="));
+    };
+    // systemd gives the reload command the service's environment.
+    let reload = |settings: &str| {
+        fs::write(&file, settings).unwrap();
+        let mut options = Options::default();
+        environment(&mut options);
+        let output = options.command().args(value("ExecReload=/usr/bin/aep-relay ").split(' ')).output().unwrap();
+        (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let (status, printed) = reload("");
+    assert!(status == 1 && printed.contains("AEP_RELOAD_SOCKET"), "no relay is running: {printed}");
+    // The second relay finds the socket file of the first.
+    for _ in 0..2 {
+        fs::write(&file, "").unwrap();
+        let mut relay = Relay::start(environment);
+        assert_eq!(reload("metrics = true\nbuffer = 7"), (0, "configuration reloaded: buffer\n".to_owned()));
+        let refusals = [("buffer = 'many'", "buffer"), ("buffer = ", "config.toml"), ("sessions = true", "needs a restart")];
+        for (settings, reason) in refusals {
+            let (status, printed) = reload(settings);
+            assert!(status == 1 && printed.contains(reason), "{settings}: {status} {printed}");
+        }
+        assert_eq!(relay.metric("config_reloads", "refused"), 3);
+        assert_eq!(reload("buffer = 7"), (0, "configuration reloaded: no setting has changed\n".to_owned()));
+        relay.kill();
+    }
+    fs::remove_dir_all(runtime).unwrap();
+}

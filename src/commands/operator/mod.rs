@@ -6,6 +6,7 @@ mod top;
 
 use std::error::Error;
 use std::io::Write;
+use std::path::Path;
 
 use super::client::error::LinkError;
 use super::client::interrupt;
@@ -14,6 +15,7 @@ use super::client::show::OutputFormat;
 use super::terminal::printable;
 use crate::commands::http::percent_encode;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
+use crate::server::request_reload;
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 
 /// Runs an operator command and returns its exit status.
@@ -44,6 +46,11 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
         }
     };
     done.map(|()| 0).map_err(reword_refusal)
+}
+
+/// Reloads a relay through its `AEP_RELOAD_SOCKET`. Fails if the relay refuses the configuration.
+pub(super) fn reload_through(socket: &Path, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    Ok(writeln!(out, "configuration reloaded: {}", printable(&request_reload(socket)?))?)
 }
 
 fn with_seconds(mut body: ObjectWriter, name: &str, seconds: Option<u64>) -> Vec<u8> {

@@ -1,6 +1,8 @@
 //! Arguments of the commands that use a relay's admin listener: `top`, `connections`, `slow`, `sessions`,
 //! `disconnect`, `drain`, `ready`, `reload` and `log`.
 
+use std::path::PathBuf;
+
 use clap::{Arg, ArgGroup, ArgMatches, Command, value_parser};
 
 use super::client::{attributes, flag, json_flag, valued};
@@ -109,7 +111,14 @@ pub(super) fn commands() -> [Command; 9] {
             .arg(seconds("spread", "Disconnect clients gradually over this period [default: AEP_DRAIN_SPREAD]")),
         command("ready", "Mark a relay as ready or not ready for load balancers", "off")
             .arg(ready.help("'on' marks the relay as ready; 'off' marks it as not ready")),
-        command("reload", "Reload a relay's configuration, as SIGHUP does", "--admin-token-file admin-token"),
+        command("reload", "Reload a relay's configuration, as SIGHUP does", "--admin-token-file admin-token").arg(
+            Arg::new("socket")
+                .long("socket")
+                .value_name("PATH")
+                .value_parser(value_parser!(PathBuf))
+                .conflicts_with("json")
+                .help("Ask through the relay's AEP_RELOAD_SOCKET instead of the admin listener"),
+        ),
         command("log", "Change a relay's log level temporarily", "debug --for 5m")
             .arg(filter.help("Log filter, such as debug or info,aep_relay::engine=trace"))
             .arg(seconds("for", "How long to use this log filter before reverting, at most 1h [default: 10m]")),

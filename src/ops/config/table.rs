@@ -408,6 +408,14 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Custom("FILE"),
     },
     SettingRow {
+        flag: "reload-socket",
+        heading: "Operation",
+        help: "Unix socket for `aep-relay reload --socket`, which reports whether the relay has accepted the configuration",
+        default: Some("default: none"),
+        reloadable: false,
+        kind: SettingKind::Custom("PATH"),
+    },
+    SettingRow {
         flag: "drain-time",
         heading: "Operation",
         help: "Timeout for a graceful shutdown (drain). If it takes longer, the relay exits with status 1",

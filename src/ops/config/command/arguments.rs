@@ -28,6 +28,9 @@ pub(crate) enum Subcommand {
     Erase(EraseCommand),
     #[cfg(feature = "client")]
     Notify(NotifyCommand),
+    /// `reload --socket`.
+    #[cfg(feature = "client")]
+    ReloadThrough(PathBuf),
     CopySessions,
     Migrate,
     /// Restores the backup in this directory.
@@ -42,7 +45,7 @@ impl Subcommand {
             Self::Hook(command) => Some(&mut command.url),
             Self::Erase(command) => Some(&mut command.url),
             Self::Notify(command) => Some(&mut command.url),
-            Self::CopySessions | Self::Migrate | Self::Restore(_) => None,
+            Self::ReloadThrough(_) | Self::CopySessions | Self::Migrate | Self::Restore(_) => None,
         }
     }
 }
@@ -130,6 +133,10 @@ impl CommandArguments {
             }
             #[cfg(feature = "client")]
             Some(("pub", given)) => Self { capture: given.get_one("capture").cloned(), ..none },
+            #[cfg(feature = "client")]
+            Some(("reload", given)) => {
+                Self { command: given.get_one("socket").cloned().map(Subcommand::ReloadThrough), ..none }
+            }
             Some(("dlq", given)) => {
                 let list = given.subcommand_matches("list");
                 let relay_url = given.subcommand().and_then(|(_, verb)| verb.get_one("url").cloned());

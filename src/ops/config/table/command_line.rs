@@ -99,6 +99,10 @@ impl CommandLine {
         let command_arguments = CommandArguments::read(&matches);
         let command = CliCommand::read(matches).filter(|_| command_arguments.command.is_none());
         let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
+        // The relay itself must judge the configuration, so that it logs and counts a refusal.
+        #[cfg(feature = "client")]
+        let scope =
+            if matches!(command_arguments.command, Some(Subcommand::ReloadThrough(_))) { SettingScope::Generate } else { scope };
         if let Some(CliCommand::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {
