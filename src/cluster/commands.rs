@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use super::ClusterContext;
 use super::claims::{ClaimHolder, ClaimTable};
-use crate::relay::mail::claim::PROBED_CLAIMANTS_MAX;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::writer::StreamWriter;
 use crate::engine::service::CoreId;
@@ -24,6 +23,7 @@ use crate::relay::error::Code;
 use crate::relay::event::{Batch, Event};
 use crate::relay::frames::message;
 use crate::relay::mail::Command;
+use crate::relay::mail::claim::PROBED_CLAIMANTS_MAX;
 use crate::relay::mail::cluster::{ClusterMail, CommandId, HandoverResult};
 use crate::relay::owner::commands::{NO_CLAIMANT, NOT_ACCEPTED, SEVERAL_CLAIMANTS, TARGET_GONE};
 
@@ -95,7 +95,12 @@ impl CommandRouter {
     }
 
     /// Offers a command to its one claimant, or refuses it. Returns some of the claimants if there are several.
-    pub(super) fn route<T>(&mut self, number: u64, claims: &ClaimTable, writer: &mut StreamWriter<T>) -> Vec<ClaimHolder> {
+    pub(super) fn route<T>(
+        &mut self,
+        number: u64,
+        claims: &ClaimTable,
+        writer: &mut StreamWriter<T>,
+    ) -> Vec<ClaimHolder> {
         let Some(outgoing) = self.outgoing.get_mut(&number) else { return Vec::new() };
         let event = outgoing.command.batch.event(0);
         let holders: Vec<_> = claims.holders(event.session().unwrap_or_default()).take(PROBED_CLAIMANTS_MAX).collect();

@@ -10,12 +10,24 @@ use std::path::Path;
 use clap::Command;
 use clap_mangen::Man;
 
-use crate::ops::config::{GenerateCommand, KitKind, documented_command, example_file};
+use crate::ops::config::{GenerateCommand, KitKind, KubernetesCommand, documented_command, example_file};
+
+pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    emit(files(command.kind)?, command.output.as_deref(), out)
+}
+
+pub(super) fn kubernetes(command: &KubernetesCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let (name, content) = if command.is_cluster {
+        ("kubernetes-cluster.yaml", include_str!("../kit/kubernetes-cluster.yaml"))
+    } else {
+        ("kubernetes.yaml", include_str!("../kit/kubernetes.yaml"))
+    };
+    emit(vec![(name.to_owned(), content.into())], command.output.as_deref(), out)
+}
 
 /// Prints the files, or writes them to the output directory and prints their paths.
-pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let files = files(command.kind)?;
-    let Some(directory) = &command.output else {
+fn emit(files: Vec<(String, Vec<u8>)>, output: Option<&Path>, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let Some(directory) = output else {
         for (_, content) in files {
             out.write_all(&content)?;
         }

@@ -62,6 +62,8 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         Subcommand::Notify(ref command) => client::notify::run(command, config),
         #[cfg(feature = "client")]
         Subcommand::ReloadThrough(ref socket) => operator::reload_through(socket, &mut io::stdout()).map(|()| 0),
+        #[cfg(feature = "client")]
+        Subcommand::Kubernetes(ref command) => generate::kubernetes(command, &mut io::stdout()).map(|()| 0),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
         Subcommand::Restore(ref source) => backup::restore(source, config, &mut io::stdout()).map(|()| 0),
         Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),

@@ -21,6 +21,8 @@ use crate::protocol::{Protocol, Refused, Request};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::{Target, authority};
 
+const MISDIRECTED: &str = "AEP_HOSTS: the request's Host is not in the allowed list";
+const MISDIRECTED_ADMIN: &str = "AEP_ADMIN_HOSTS: the request's Host is not in the allowed list";
 const AMBIENT_TOKEN: &str = "the request looks like one from a page of another origin, which may not use a token that a \
                              proxy adds for the user; send your own token in the access_token parameter, or send an \
                              Origin that AEP_ORIGINS lists";
@@ -93,7 +95,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let refused =
             |code, detail: &'static str| Err(Verdict::Respond(Refusal::new(code, detail).response(Vec::new())));
         if !self.is_allowed_host(head) {
-            return refused(HttpCode::Misdirected, "AEP_HOSTS: the request's Host is not in the allowed list");
+            // Only the admin listener is limited to its own origin.
+            let detail = if self.config.origins == Origins::Own { MISDIRECTED_ADMIN } else { MISDIRECTED };
+            return refused(HttpCode::Misdirected, detail);
         }
         let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
         if (changes || self.config.origins == Origins::Own) && !self.cors.admits(head) {

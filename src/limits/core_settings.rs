@@ -36,6 +36,8 @@ pub struct CoreSettings {
     pub(crate) long_frames_bytes_max: usize,
     /// The shortest time between two writes of events to one consumer of the activity relay.
     pub(crate) write_delay: Duration,
+    /// How long the relay goes on serving after it has reported that it is shutting down.
+    pub(crate) drain_delay: Duration,
     /// A tracked event that is posted again within this time is delivered only once. Zero disables deduplication.
     pub(crate) session_dedup_window: Duration,
     /// Memory for recognizing repeated events. When it is full, the oldest are forgotten early.
@@ -52,6 +54,7 @@ impl Default for CoreSettings {
             compressors_max: 32,
             long_frames_bytes_max: LONG_FRAMES_BYTES_MAX,
             write_delay: Duration::ZERO,
+            drain_delay: Duration::ZERO,
             session_dedup_window: Duration::from_secs(120),
             session_dedup_bytes_max: 64 << 20,
             session_reconnect_time: Duration::from_secs(5),

@@ -55,6 +55,8 @@ pub use database::DatabaseUrl;
 pub use dead_letters::DeadLetterCommand;
 pub(crate) use embedded::EmbeddedSettings;
 #[cfg(feature = "client")]
+pub(crate) use generate::KubernetesCommand;
+#[cfg(feature = "client")]
 pub use generate::{GenerateCommand, KitKind};
 pub use listed::ListedSetting;
 #[cfg(feature = "client")]

@@ -13,6 +13,7 @@ pub struct Hosts(Vec<AllowedHost>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum AllowedHost {
     Address(IpAddr),
+    AnyAddress,
     /// In lower case.
     Name(String),
 }
@@ -34,11 +35,23 @@ impl Hosts {
         self
     }
 
+    /// Adds the address that a listener is bound to. A listener on all interfaces allows every IP address, such as a
+    /// pod's, because DNS rebinding needs a name.
+    pub(crate) fn and_listener(mut self, ip: IpAddr) -> Self {
+        self.0.push(if ip.is_unspecified() {
+            AllowedHost::AnyAddress
+        } else {
+            AllowedHost::Address(ip.to_canonical())
+        });
+        self
+    }
+
     /// Returns whether a `Host` header names an allowed host.
     #[must_use]
     pub fn include(&self, field: &[u8]) -> bool {
         let host = std::str::from_utf8(field).ok().and_then(|text| AllowedHost::parse(without_port(text)));
-        host.is_some_and(|host| self.0.contains(&host))
+        let is_address = matches!(host, Some(AllowedHost::Address(_)));
+        host.is_some_and(|host| self.0.contains(&host)) || (is_address && self.0.contains(&AllowedHost::AnyAddress))
     }
 }
 
@@ -107,6 +120,18 @@ mod tests {
             assert!(!hosts.include(foreign.as_bytes()), "{foreign}");
         }
         assert!(!hosts.include(b"relay.example\xff"));
+    }
+
+    #[test]
+    fn a_listener_on_all_interfaces_allows_any_address_but_no_name() {
+        for (bound, allows_others) in [("0.0.0.0", true), ("::", true), ("127.0.0.1", false), ("10.0.0.1", false)] {
+            let hosts = Hosts::default().and_listener(bound.parse().unwrap());
+            assert!(hosts.include(bound.as_bytes()), "{bound}");
+            for other in ["10.1.2.3:8788", "[fd00::7]:8788"] {
+                assert_eq!(hosts.include(other.as_bytes()), allows_others, "{other} on {bound}");
+            }
+            assert!(!hosts.include(b"10.1.2.3.evil.test:8788") && !hosts.include(b""), "{bound}");
+        }
     }
 
     #[test]

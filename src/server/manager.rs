@@ -56,7 +56,7 @@ pub(super) fn admin_settings(config: &Config, sockets: &[TcpListener]) -> Result
         ));
     }
     for address in sockets.iter().flat_map(TcpListener::local_addr) {
-        admin.hosts = admin.hosts.and(&address.ip().to_string());
+        admin.hosts = admin.hosts.and_listener(address.ip());
     }
     Ok(Some(admin))
 }

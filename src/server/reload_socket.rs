@@ -61,7 +61,10 @@ pub(crate) fn request_reload(path: &Path) -> Result<String, String> {
         io::read_to_string(relay.take(ANSWER_BYTES_MAX))
     };
     let answer = exchange().map_err(|error| {
-        format!("no answer from {}: {error}; check that the relay was started with this AEP_RELOAD_SOCKET", path.display())
+        format!(
+            "no answer from {}: {error}; check that the relay was started with this AEP_RELOAD_SOCKET",
+            path.display()
+        )
     })?;
     match answer.split_once('\n') {
         Some((outcome, changed)) if outcome == ReloadOutcome::Applied.word() => Ok(changed.to_owned()),

@@ -3,6 +3,8 @@
 //! With `AEP_DRAIN_SPREAD`, or a spread time in the request, the shutdown is gradual, so that clients do not all
 //! reconnect at once. The port closes immediately. Streams and WebSockets are then closed in steps, and the drain
 //! begins after the last step. Each connection is served normally until it is closed.
+//!
+//! With `AEP_DRAIN_DELAY`, all of that begins later. Until then, the relay only reports that it is not ready.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, mpsc};
@@ -37,6 +39,7 @@ pub(super) struct ShutdownControl {
     pub(super) inquiries: Vec<Sender<Inquiry>>,
     /// The default duration of a gradual shutdown.
     spread: Duration,
+    delay: Duration,
     /// Tells the lease thread, if there is one, to hand the lease over.
     handover: Option<Sender<Duration>>,
 }
@@ -53,14 +56,35 @@ impl ShutdownControl {
         let spread = config.limits.drain_spread;
         let needs_inquiries = config.admin.is_some() || !spread.is_zero();
         let (inquiries, receivers) = (0..config.cores).filter(|_| needs_inquiries).map(|_| unbounded()).unzip();
-        let metrics = metrics.clone();
-        (Arc::new(Self { engine, vitals: Arc::default(), manager, metrics, inquiries, spread, handover }), receivers)
+        let (metrics, vitals, delay) = (metrics.clone(), Arc::default(), config.core_settings.drain_delay);
+        (Arc::new(Self { engine, vitals, manager, metrics, inquiries, spread, delay, handover }), receivers)
     }
 
     /// Starts the shutdown, spread over `spread` or else the configured time. A repeated call starts the drain at once.
     pub(super) fn begin(self: &Arc<Self>, spread: Option<Duration>) {
-        let spread = if self.vitals.enter(LifePhase::Draining) { spread } else { Some(Duration::ZERO) };
+        if !self.vitals.enter(LifePhase::Draining) {
+            return self.close(Duration::ZERO);
+        }
         let (shutdown, spread) = (Arc::clone(self), spread.unwrap_or(self.spread));
+        if self.delay.is_zero() || spawn("drain-delay", move || shutdown.close_after_delay(spread)).is_err() {
+            self.close(spread);
+        }
+    }
+
+    fn close_after_delay(self: &Arc<Self>, spread: Duration) {
+        tracing::info!(seconds = self.delay.as_secs_f64(), "shutting down after AEP_DRAIN_DELAY");
+        for _ in 0..self.delay.as_millis().div_ceil(STEP_INTERVAL.as_millis()) {
+            thread::sleep(STEP_INTERVAL);
+            if self.engine.is_draining() {
+                return;
+            }
+        }
+        self.close(spread);
+    }
+
+    /// Closes the port, then the connections over `spread`, and drains.
+    fn close(self: &Arc<Self>, spread: Duration) {
+        let shutdown = Arc::clone(self);
         if let Some(handover) = &self.handover {
             // A gradual shutdown closes the port long before the cores stop, so the standby must take over now.
             let _has_ended = handover.send(if spread.is_zero() { HANDOVER_TIME } else { Duration::ZERO });

@@ -35,9 +35,8 @@ pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn
     let _lock = DataDirectory::create_and_lock(target, LOCK)?;
     check_unused(target)?;
     write_partial_copies(&names, source, target).map_err(|error| format!("{error}; no backup was made"))?;
-    let finished = put_in_place(&names, target).map_err(|error| {
-        format!("cannot finish the backup in {}: {error}; do not use this backup", target.display())
-    });
+    let finished = put_in_place(&names, target)
+        .map_err(|error| format!("cannot finish the backup in {}: {error}; do not use this backup", target.display()));
     Ok(finished?)
 }
 
@@ -53,7 +52,9 @@ pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<
         error => error.to_string(),
     })?;
     // SQLite takes a truncated file for an empty database, which must not replace a real one.
-    if let Some(empty) = names.iter().map(|name| source.join(name)).find(|path| fs::metadata(path).is_ok_and(|file| file.len() <= 1)) {
+    if let Some(empty) =
+        names.iter().map(|name| source.join(name)).find(|path| fs::metadata(path).is_ok_and(|file| file.len() <= 1))
+    {
         return Err(format!("{} is empty; nothing was restored", empty.display()).into());
     }
     write_partial_copies(&names, source, target).map_err(|error| format!("{error}; nothing was restored"))?;

@@ -31,6 +31,8 @@ mod firefox;
 mod hang;
 #[cfg(feature = "client")]
 mod hooks;
+#[cfg(all(feature = "client", feature = "cluster"))]
+mod kubernetes;
 #[cfg(feature = "client")]
 mod namespace;
 #[cfg(feature = "client")]

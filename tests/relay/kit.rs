@@ -67,6 +67,8 @@ const FILES: &[(&[&str], &[Held])] = &[
     (&["nginx"], &[("nginx.conf", "proxy_pass")]),
     (&["haproxy"], &[("haproxy.cfg", "backend aep_relay")]),
     (&["container"], &[("Containerfile", "FROM scratch")]),
+    (&["kubernetes"], &[("kubernetes.yaml", "kind: StatefulSet")]),
+    (&["kubernetes", "--cluster"], &[("kubernetes-cluster.yaml", "kind: Deployment")]),
     (&["config"], &[("config.toml", "#max-body = \"16MiB\"")]),
     (
         &["man"],

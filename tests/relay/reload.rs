@@ -350,7 +350,8 @@ fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
         fs::write(&file, "").unwrap();
         let mut relay = Relay::start(environment);
         assert_eq!(reload("metrics = true\nbuffer = 7"), (0, "configuration reloaded: buffer\n".to_owned()));
-        let refusals = [("buffer = 'many'", "buffer"), ("buffer = ", "config.toml"), ("sessions = true", "needs a restart")];
+        let refusals =
+            [("buffer = 'many'", "buffer"), ("buffer = ", "config.toml"), ("sessions = true", "needs a restart")];
         for (settings, reason) in refusals {
             let (status, printed) = reload(settings);
             assert!(status == 1 && printed.contains(reason), "{settings}: {status} {printed}");

@@ -72,8 +72,11 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
         claimants(&mut sender, "waiting") == ["waiting"] && connections.contains(&json!(["waiting"]).to_string())
     });
     expect_routed(&mut sender, "waiting", &mut waiting);
-    let successors =
-        [("publishing", "second", &mut publishing), ("overlap", "late", &mut overlapping), ("send-only", "reader", &mut reader)];
+    let successors = [
+        ("publishing", "second", &mut publishing),
+        ("overlap", "late", &mut overlapping),
+        ("send-only", "reader", &mut reader),
+    ];
     for (session, name, agent) in successors {
         wait_until("only the successor claims the session", || claimants(&mut sender, session) == [name]);
         expect_routed(&mut sender, session, agent);

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::timers::NEVER;
+use crate::engine::connection::websocket::SilencePolicy;
 use crate::engine::connections::pacing;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
@@ -21,7 +22,6 @@ use crate::engine::service::{
     SendLane, Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
-use crate::engine::connection::websocket::SilencePolicy;
 use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, Room};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::response::encode_interim_continue;

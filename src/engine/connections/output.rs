@@ -8,12 +8,12 @@ mod tls;
 use std::io::{self, IoSlice};
 
 use self::tls::TlsWriter;
-use crate::limits::core_settings::CoreSettings;
 use crate::engine::blocks::Blocks;
 use crate::engine::compression::Compressors;
 use crate::engine::service::Run;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
+use crate::limits::core_settings::CoreSettings;
 
 /// The maximum number of iovecs per call.
 const PARTS_MAX: usize = 64;

@@ -64,7 +64,7 @@ pub(super) fn resolve(
         ListenAddress::Inet(address) => address.ip(),
         ListenAddress::Unix(_) => Ipv4Addr::LOCALHOST.into(),
     };
-    let hosts = hosts.unwrap_or_default().and("localhost").and(&ip.to_string());
+    let hosts = hosts.unwrap_or_default().and("localhost").and_listener(ip);
     let capture = capture.unwrap_or("metadata");
     Ok((Some(AdminSettings { address, connections_max, hosts, capture }), token, source))
 }

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
+use super::client::flag;
+
 /// The arguments of `generate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GenerateCommand {
@@ -48,9 +50,26 @@ impl GenerateCommand {
             "container" => KitKind::Container,
             "config" => KitKind::Config,
             "man" => KitKind::Man,
+            KUBERNETES => return None,
             _ => KitKind::Completions(args.remove_one("shell")?),
         };
         Some(Self { kind, output: args.remove_one("output") })
+    }
+}
+
+const KUBERNETES: &str = "kubernetes";
+
+/// The arguments of `generate kubernetes`, for which the released [`KitKind`] has no variant.
+#[derive(Debug, Clone)]
+pub(crate) struct KubernetesCommand {
+    pub(crate) is_cluster: bool,
+    pub(crate) output: Option<PathBuf>,
+}
+
+impl KubernetesCommand {
+    pub(super) fn read(generate: &ArgMatches) -> Option<Self> {
+        let args = generate.subcommand_matches(KUBERNETES)?;
+        Some(Self { is_cluster: args.get_flag("cluster"), output: args.get_one("output").cloned() })
     }
 }
 
@@ -73,6 +92,8 @@ pub(super) fn command() -> Command {
             verb("nginx", "Generate an nginx reverse proxy configuration", "> /etc/nginx/conf.d/aep-relay.conf"),
             verb("haproxy", "Generate an HAProxy reverse proxy configuration", ">> /etc/haproxy/haproxy.cfg"),
             verb("container", "Generate a Containerfile that builds an image from source", "--output ."),
+            verb(KUBERNETES, "Generate Kubernetes manifests for one relay with a history", "> aep-relay.yaml")
+                .arg(flag("cluster", "Generate them for a cluster of relays on NATS instead")),
             verb("config", "Generate a configuration file with every setting commented out", "--output /etc/aep-relay"),
             verb("man", "Generate a man page for each command", "--output /usr/local/share/man/man1"),
             verb("completions", "Generate a shell completion script", "bash > /etc/bash_completion.d/aep-relay")

@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn compression_on_many_cores_costs_no_connections() {
-        let [plain, compressed] = [&[][..], &FEATURES[..1]].map(|features| resolve(1536, 32, features, 20_000).unwrap());
+        let [plain, compressed] =
+            [&[][..], &FEATURES[..1]].map(|features| resolve(1536, 32, features, 20_000).unwrap());
         assert!(plain.limits.connections_max >= 4192);
         assert_eq!(compressed.limits.connections_max, plain.limits.connections_max);
         assert_eq!(compressed.limits.body_bytes_max, plain.limits.body_bytes_max);

@@ -424,6 +424,14 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Seconds { field: |limits| &mut limits.drain_time, range: DURATION_RANGE },
     },
     SettingRow {
+        flag: "drain-delay",
+        heading: "Operation",
+        help: "At shutdown, keep the port open for this long while /readyz fails, so that load balancers can react",
+        default: None,
+        kind: SettingKind::Seconds { field: |limits| &mut limits.core.drain_delay, range: DURATION_OR_ZERO_RANGE },
+        reloadable: false,
+    },
+    SettingRow {
         flag: "drain-spread",
         heading: "Operation",
         help: "At shutdown, disconnect clients gradually over this time. 0 disconnects all at once",

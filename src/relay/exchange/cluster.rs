@@ -12,7 +12,6 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use crate::base::time::Deadline;
-use crate::relay::lapsed_claims::ClientTag;
 use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Post, Response, Work};
 use crate::protocol::binding::Binding;
 use crate::protocol::owners::Owners;
@@ -22,6 +21,7 @@ use crate::relay::event::Event;
 use crate::relay::history::HistoryRequest;
 use crate::relay::ingest::event_too_large;
 use crate::relay::ingest::session_cap::OwedEvictions;
+use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::{
     ByteCharge, ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, FeedItem, HandoverResult, ReadFence,
     RosterFilter, RosterQuery,

@@ -55,7 +55,14 @@ impl OwnerCommands {
     }
 
     /// Applies the claim changes that belong to the event at `index` of a batch from the core `from`.
-    pub(super) fn claim(&mut self, sent: &mut RelayMailQueue, from: CoreId, notes: &[ClaimNote], index: usize, event: &Event<'_>) {
+    pub(super) fn claim(
+        &mut self,
+        sent: &mut RelayMailQueue,
+        from: CoreId,
+        notes: &[ClaimNote],
+        index: usize,
+        event: &Event<'_>,
+    ) {
         let Some(session) = event.session() else { return };
         let first = notes.partition_point(|note| (note.event as usize) < index);
         for note in notes.iter().skip(first).take_while(|note| note.event as usize == index) {

@@ -7,5 +7,5 @@ pub mod parties;
 pub(super) mod reconnect;
 pub mod request;
 pub mod roster;
-pub mod socket;
 mod silence;
+pub mod socket;

@@ -15,6 +15,8 @@ use super::hook::{self, HookCommand};
 use super::notify::{self, NotifyCommand};
 use super::scope::SettingScope;
 #[cfg(feature = "client")]
+use crate::ops::config::generate::KubernetesCommand;
+#[cfg(feature = "client")]
 use crate::ops::config::setting::{ConfigError, Settings, Source};
 use crate::ops::relay_url::RelayUrl;
 
@@ -28,6 +30,8 @@ pub(crate) enum Subcommand {
     Erase(EraseCommand),
     #[cfg(feature = "client")]
     Notify(NotifyCommand),
+    #[cfg(feature = "client")]
+    Kubernetes(KubernetesCommand),
     /// `reload --socket`.
     #[cfg(feature = "client")]
     ReloadThrough(PathBuf),
@@ -45,7 +49,9 @@ impl Subcommand {
             Self::Hook(command) => Some(&mut command.url),
             Self::Erase(command) => Some(&mut command.url),
             Self::Notify(command) => Some(&mut command.url),
-            Self::ReloadThrough(_) | Self::CopySessions | Self::Migrate | Self::Restore(_) => None,
+            Self::Kubernetes(_) | Self::ReloadThrough(_) | Self::CopySessions | Self::Migrate | Self::Restore(_) => {
+                None
+            }
         }
     }
 }
@@ -136,6 +142,10 @@ impl CommandArguments {
             #[cfg(feature = "client")]
             Some(("reload", given)) => {
                 Self { command: given.get_one("socket").cloned().map(Subcommand::ReloadThrough), ..none }
+            }
+            #[cfg(feature = "client")]
+            Some(("generate", given)) => {
+                Self { command: KubernetesCommand::read(given).map(Subcommand::Kubernetes), ..none }
             }
             Some(("dlq", given)) => {
                 let list = given.subcommand_matches("list");

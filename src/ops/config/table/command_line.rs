@@ -101,8 +101,11 @@ impl CommandLine {
         let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
         // The relay itself must judge the configuration, so that it logs and counts a refusal.
         #[cfg(feature = "client")]
-        let scope =
-            if matches!(command_arguments.command, Some(Subcommand::ReloadThrough(_))) { SettingScope::Generate } else { scope };
+        let scope = if matches!(command_arguments.command, Some(Subcommand::ReloadThrough(_))) {
+            SettingScope::Generate
+        } else {
+            scope
+        };
         if let Some(CliCommand::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {

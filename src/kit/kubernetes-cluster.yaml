@@ -1,0 +1,110 @@
+# kubernetes-cluster.yaml: three relays that share a NATS JetStream stream. NATS itself is not included.
+#
+# Set `image` to where you have pushed the image of `aep-relay generate container`. Create the tokens first:
+#   kubectl create secret generic aep-relay \
+#     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)"
+apiVersion: v1
+kind: Service
+metadata:
+  name: aep-relay
+spec:
+  selector:
+    app.kubernetes.io/name: aep-relay
+  ports:
+    - {name: http, port: 8787, targetPort: http}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: aep-relay
+spec:
+  replicas: 3
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: aep-relay
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: aep-relay
+    spec:
+      automountServiceAccountToken: false
+      # Otherwise Kubernetes defines variables that start with AEP_ for the service.
+      enableServiceLinks: false
+      # Must exceed the sum of AEP_DRAIN_DELAY, AEP_DRAIN_SPREAD and AEP_DRAIN_TIME.
+      terminationGracePeriodSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: aep-relay
+          image: aep-relay
+          command: [/aep-relay]
+          env:
+            - {name: AEP_HOST, value: "0.0.0.0"}
+            - {name: AEP_ADMIN, value: "0.0.0.0:8788"}
+            - {name: AEP_TOKEN_FILE, value: /secrets/token}
+            - {name: AEP_ADMIN_TOKEN_FILE, value: /secrets/admin-token}
+            - {name: AEP_LOG_FORMAT, value: json}
+            # Without a CPU limit, the default is one thread for each CPU of the node. Match the request below.
+            - {name: AEP_CORES, value: "2"}
+            # Kubernetes sends SIGTERM before the service has stopped sending new connections to the pod.
+            - {name: AEP_DRAIN_DELAY, value: "5"}
+            # Clients then move to the other relays gradually.
+            - {name: AEP_DRAIN_SPREAD, value: "20"}
+            - {name: AEP_CLUSTER_URL, value: "nats://nats:4222"}
+            - name: AEP_RELAY_ID
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+          ports:
+            - {name: http, containerPort: 8787}
+            - {name: admin, containerPort: 8788}
+          resources:
+            requests: {cpu: "2", memory: 1Gi}
+            # The relay sizes its buffers to 75% of this limit.
+            limits: {memory: 1Gi}
+          startupProbe:
+            httpGet: {path: /livez, port: admin}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /livez, port: admin}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: {path: /readyz, port: admin}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - {name: secrets, mountPath: /secrets, readOnly: true}
+      volumes:
+        - name: secrets
+          secret:
+            secretName: aep-relay
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: aep-relay
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: aep-relay
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: aep-relay

@@ -1,0 +1,166 @@
+//! The manifests of `aep-relay generate kubernetes`: their schemas, and their command, probes and shutdown.
+//!
+//! No Kubernetes takes part. The test does what a kubelet would, in a network namespace that has only loopback.
+
+use std::fs::{self, File};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::program::{expect_success, find_or_skip, signal};
+use crate::support::wait::wait_within;
+use crate::support::*;
+use crate::{namespace, python};
+
+/// An address other than the one that the relay would allow as `localhost`.
+const POD_IP: &str = "127.0.0.77";
+const TOKEN: (&str, &str) = ("Authorization", "Bearer secret-token");
+const ADMIN_TOKEN: (&str, &str) = ("Authorization", "Bearer secret-admin-token");
+
+/// A child process that is killed when dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The pod of a generated workload. Its volumes are directories below `root`.
+struct Pod {
+    spec: Value,
+    root: PathBuf,
+}
+
+impl Pod {
+    fn generate(arguments: &[&str]) -> Self {
+        let root = scratch_directory("pod");
+        let file = expect_success(
+            Command::new(Relay::binary()).args(["generate", "kubernetes", "--output"]).arg(&root).args(arguments),
+        );
+        let validator = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/manifests.py");
+        let objects = expect_success(Command::new(python::interpreter().unwrap()).arg(validator).arg(file.trim()));
+        let objects: Vec<Value> = serde_json::from_str(&objects).unwrap();
+        let (service, template) = (&objects[0]["spec"], &objects[1]["spec"]["template"]);
+        assert_eq!(service["selector"], template["metadata"]["labels"]);
+        let pod = Self { spec: template["spec"].clone(), root };
+        assert_eq!(pod.address(&service["ports"][0]["targetPort"]), pod.address(&"http".into()));
+        for mount in pod.container()["volumeMounts"].as_array().unwrap() {
+            fs::create_dir(pod.path(mount["mountPath"].as_str().unwrap())).unwrap();
+        }
+        for key in ["token", "admin-token"] {
+            fs::write(pod.path(&format!("/secrets/{key}")), format!("secret-{key}")).unwrap();
+        }
+        pod
+    }
+
+    fn container(&self) -> &Value {
+        &self.spec["containers"][0]
+    }
+
+    fn path(&self, inside: &str) -> String {
+        format!("{}{inside}", self.root.display())
+    }
+
+    fn address(&self, port_name: &Value) -> SocketAddr {
+        let mut ports = self.container()["ports"].as_array().unwrap().iter();
+        let port = &ports.find(|port| port["name"] == *port_name).unwrap()["containerPort"];
+        format!("{POD_IP}:{port}").parse().unwrap()
+    }
+
+    fn start(&self) -> Process {
+        assert_eq!((&self.container()["command"], self.container().get("args")), (&["/aep-relay"].into(), None));
+        let mut command = Command::new(Relay::binary());
+        command.env_clear().current_dir(&self.root).stdout(Stdio::null());
+        for variable in self.container()["env"].as_array().unwrap() {
+            let value = match variable["value"].as_str() {
+                Some(path) if path.starts_with('/') => self.path(path),
+                Some(value) => value.replace("//nats:", "//127.0.0.1:"),
+                None => "aep-relay-5d8f7c9b64-x2k4q".to_owned(),
+            };
+            command.env(variable["name"].as_str().unwrap(), value);
+        }
+        // In a pod, the relay derives this from the limit of its cgroup.
+        assert_eq!(self.container()["resources"]["limits"]["memory"], "1Gi");
+        command.env("AEP_MEMORY", "768MiB");
+        Process(command.stderr(File::create(self.path("/log")).unwrap()).spawn().unwrap())
+    }
+
+    /// Sends a request with the pod's address as `Host`, and returns its connection.
+    fn send(&self, port_name: &Value, line: &str, headers: &[(&str, &str)], body: &str) -> Http {
+        let address = self.address(port_name);
+        let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let mut http = Http::to(address);
+        http.send(format!(
+            "{line} HTTP/1.1\r\nHost: {address}\r\n{headers}Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        ));
+        http
+    }
+
+    fn passes(&self, probe: &str) -> bool {
+        let get = &self.container()[probe]["httpGet"];
+        let line = format!("GET {}", get["path"].as_str().unwrap());
+        TcpStream::connect(self.address(&get["port"])).is_ok()
+            && self.send(&get["port"], &line, &[], "").response().status == 200
+    }
+
+    fn publish(&self, event: &str) {
+        let headers = [TOKEN, ("Content-Type", "application/json")];
+        assert_eq!(self.send(&"http".into(), "POST /events", &headers, event).response().status, 202);
+    }
+
+    /// Starts the pod, stops it as Kubernetes would, and checks that its successor has its events.
+    fn roll(&self) {
+        let events = numbered("s", 0..2);
+        let mut relay = self.start();
+        for probe in ["startupProbe", "readinessProbe", "livenessProbe"] {
+            wait_until(probe, || self.passes(probe));
+        }
+        assert_eq!(self.send(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").response().status, 200);
+        let mut stream = Sse::accept(self.send(&"http".into(), "GET /stream", &[TOKEN], "")).0;
+        self.publish(&events[0]);
+        let log = fs::read_to_string(self.path("/log")).unwrap();
+        assert!(!log.to_lowercase().contains("\"warn"), "{log}");
+
+        signal(relay.0.id(), "TERM");
+        wait_until("the readiness probe fails", || !self.passes("readinessProbe"));
+        assert!(self.passes("livenessProbe"));
+        // The service may still send new connections to the pod.
+        self.publish(&events[1]);
+        stream.expect(&events);
+        let grace = Duration::from_secs(self.spec["terminationGracePeriodSeconds"].as_u64().unwrap());
+        wait_within(grace, "the relay exits before it is killed", || relay.0.try_wait().unwrap().is_some());
+        assert!(relay.0.wait().unwrap().success());
+
+        let _successor = self.start();
+        wait_until("the next pod is ready", || self.passes("readinessProbe"));
+        let history = self.send(&"http".into(), "GET /history", &[TOKEN], "").response().json();
+        assert_eq!(history["sessions"][0]["events"], 2);
+    }
+}
+
+#[test]
+fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_without_loss() {
+    if python::interpreter().is_some() && find_or_skip("nats-server").is_some() {
+        namespace::run("kubernetes::run_pods");
+    }
+}
+
+#[test]
+#[ignore = "runs in a network namespace, because the manifests listen on fixed ports of all interfaces"]
+fn run_pods() {
+    namespace::assert_isolated();
+    Pod::generate(&[]).roll();
+    let pod = Pod::generate(&["--cluster"]);
+    let mut nats = Command::new(find_or_skip("nats-server").unwrap());
+    nats.args(["-js", "--addr", "127.0.0.1", "--store_dir", &pod.path("/nats")]).stderr(Stdio::null());
+    let _nats = Process(nats.spawn().unwrap());
+    wait_until("NATS listens", || TcpStream::connect("127.0.0.1:4222").is_ok());
+    pod.roll();
+    fs::remove_dir_all(&pod.root).unwrap();
+}
