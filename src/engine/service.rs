@@ -619,8 +619,8 @@ pub trait Outbox {
     /// Turns the timeout for a peer that accepts no data off (`true`) or back on. Use it only while the service
     /// has other evidence that the peer is alive.
     fn tolerate_stalls(&mut self, _conn: ConnId, _tolerate: bool) {}
-    /// Chooses whether a WebSocket stays open beyond its idle timeout. The engine then calls [`Service::on_alarm`] while
-    /// the peer [is silent](Outbox::is_silent), at each ping, and once when it is active again.
+    /// Chooses whether a WebSocket stays open beyond its idle timeout. The engine then calls [`Service::on_alarm`] at
+    /// each ping while the peer [is silent](Outbox::is_silent), and once when it is active again.
     fn tolerate_silence(&mut self, _conn: ConnId, _tolerate: bool) {}
     /// Pings a WebSocket now. If the peer is not active within ten seconds, the engine closes the connection if
     /// `must_answer`, and otherwise reports it as after [`Outbox::tolerate_silence`].

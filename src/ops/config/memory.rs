@@ -1,14 +1,14 @@
 //! Derives the defaults of the limits from the memory budget, the cores and the enabled features.
 //!
-//! The defaults give way in this order: the totals and the connection limit shrink together, down to what a useful
-//! relay needs, and then the largest request shrinks. If even that does not fit, the server refuses to start. A limit
-//! that the operator has set never changes, and turns that refusal into a warning.
+//! The budget is spent in this order: on the fewest connections of a useful relay, on the largest messages, on more
+//! connections, and on the totals. If the first step does not fit with small messages, the server refuses to start. A
+//! limit that the operator has set never changes, and turns that refusal into a warning.
 
 use super::command::scope::SettingScope;
 use super::setting::{ConfigError, Settings};
 use super::table::{BYTES_MAX, resolve_limit_rows, rows};
 use crate::limits::core_settings::{AllLimits, CoreSettings};
-use crate::limits::{self, CONNECTION_BYTES, DeviceLimits, Limits, RECEIVE_BYTES_FREE};
+use crate::limits::{self, DeviceLimits, Limits};
 use crate::ops::machine::Machine;
 
 /// The resolution at which defaults are scaled to fit the memory budget.
@@ -18,13 +18,14 @@ const SHARES: usize = 1 << 10;
 const GROWTH_BYTES: usize = 8 << 30;
 /// The default connection limit, if the descriptor limit allows it.
 const CONNECTIONS_DEFAULT: usize = 100_000;
-/// A useful relay admits one connection for each this many bytes of the budget, up to [`USEFUL_CONNECTIONS_MAX`].
-const BUDGET_BYTES_PER_CONNECTION: usize = 20 * (CONNECTION_BYTES + RECEIVE_BYTES_FREE);
-const USEFUL_CONNECTIONS_MAX: usize = 5000;
-/// The subscription memory that a useful relay has for each of those connections.
-const USEFUL_SUBSCRIPTION_BYTES: usize = 2 << 10;
-/// The smallest default of `AEP_MAX_BODY` with which a relay is useful.
-const USEFUL_BODY_BYTES: usize = 256 << 10;
+/// The connections that a useful relay admits: this many per MiB of the budget, up to this number.
+const CONNECTIONS_REQUIRED: (usize, usize) = (1, 1000);
+/// The connections, counted likewise, that come before larger totals.
+const CONNECTIONS_PREFERRED: (usize, usize) = (3, 5000);
+/// The subscription memory for each of those connections.
+const SUBSCRIPTION_BYTES: usize = 2 << 10;
+/// The smallest default of `AEP_MAX_BODY` and `AEP_DEVICE_FRAME_BYTES` with which a relay is useful.
+const MESSAGE_BYTES_MIN: usize = 256 << 10;
 
 /// Returns the limits, the memory budget in bytes, and whether defaults were reduced to fit it.
 pub(super) fn resolve_limits(
@@ -35,87 +36,100 @@ pub(super) fn resolve_limits(
 ) -> Result<(AllLimits, usize, bool), ConfigError> {
     let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
     let memory = settings.bytes("memory", available, 1..=BYTES_MAX, "")?;
-    let plan = MemoryPlan { settings, cores, machine, memory };
-    let body_bytes = plan.largest_body()?;
+    let mut plan = MemoryPlan::smallest(settings, cores, machine, memory);
     let has_set_limit = rows().any(|row| row.takes_memory() && settings.given(row.flag).is_some());
-    if body_bytes.is_none() && !has_set_limit && scope == SettingScope::Server {
+    if !has_set_limit && scope == SettingScope::Server && !plan.fits()? {
         return Err(plan.too_small()?);
     }
-    let body_bytes = body_bytes.unwrap_or(plan.preferred_body());
-    let (least, most) = (plan.least_share(), SHARES * (memory / GROWTH_BYTES).max(1));
-    let share = largest(least, most, |share| plan.fits(share, body_bytes))?.unwrap_or(least);
-    let mut limits = plan.limits(share, body_bytes)?;
+    let message_bytes_max = DeviceLimits::default().frame_bytes_max;
+    if settings.given("max-connections").is_some() {
+        (plan.connections, plan.message_bytes) = (0, message_bytes_max);
+    } else {
+        let fits = |message_bytes| MemoryPlan { message_bytes, ..plan }.fits();
+        plan.message_bytes = largest(plan.message_bytes, message_bytes_max, fits)?.unwrap_or(message_bytes_max);
+        let fits = |connections| MemoryPlan { connections, ..plan }.fits();
+        let preferred = connections_for(memory, CONNECTIONS_PREFERRED);
+        plan.connections = largest(plan.connections, preferred, fits)?.unwrap_or(plan.connections);
+    }
+    let fits = |share| MemoryPlan { share, ..plan }.fits();
+    plan.share = largest(0, SHARES * (memory / GROWTH_BYTES).max(1), fits)?.unwrap_or(0);
+    let mut limits = plan.limits()?;
     limits.strict_validation = settings.either("validate", "compatible", "strict")?;
-    Ok((limits, memory, share < SHARES))
+    Ok((limits, memory, plan.share < SHARES))
 }
 
+fn connections_for(memory: usize, (per_mib, most): (usize, usize)) -> usize {
+    ((memory >> 20) * per_mib).clamp(1, most)
+}
+
+/// One way to divide the budget among the limits that are not set.
 #[derive(Clone, Copy)]
 struct MemoryPlan<'a, 'b> {
     settings: &'a Settings<'b>,
     cores: usize,
     machine: Machine,
     memory: usize,
+    /// Caps the sizes of a request body and of a device's frame.
+    message_bytes: usize,
+    /// The connections that must be admitted and able to subscribe, whatever the share.
+    connections: usize,
+    /// The totals and the connection limit are their defaults multiplied by `share / SHARES`.
+    share: usize,
 }
 
-impl MemoryPlan<'_, '_> {
-    /// Returns the connections that the relay must admit, or 0 if the operator has chosen their number.
-    fn useful_connections(&self) -> usize {
-        if self.settings.given("max-connections").is_some() {
-            return 0;
-        }
-        (self.memory / BUDGET_BYTES_PER_CONNECTION).clamp(1, USEFUL_CONNECTIONS_MAX)
+impl<'a, 'b> MemoryPlan<'a, 'b> {
+    /// Returns the plan of the smallest useful relay.
+    fn smallest(settings: &'a Settings<'b>, cores: usize, machine: Machine, memory: usize) -> Self {
+        let connections = connections_for(memory, CONNECTIONS_REQUIRED);
+        Self { settings, cores, machine, memory, message_bytes: MESSAGE_BYTES_MIN, connections, share: 0 }
     }
 
-    /// Returns the smallest share of the defaults that leaves those connections enough memory to subscribe.
-    fn least_share(&self) -> usize {
-        let needed = self.useful_connections() * USEFUL_SUBSCRIPTION_BYTES;
-        (needed * SHARES).div_ceil(Limits::default().remembered_bytes_max)
-    }
-
-    /// Returns the default of `AEP_MAX_BODY` that gives the buffers for whole bodies at most half of the memory.
-    fn preferred_body(&self) -> usize {
-        (self.memory / 2 / Limits::bodies_min(self.cores)).clamp(1, Limits::default().body_bytes_max)
-    }
-
-    /// Returns the largest default of `AEP_MAX_BODY` that leaves room for a useful relay, if there is one.
-    fn largest_body(&self) -> Result<Option<usize>, ConfigError> {
-        if self.useful_connections() == 0 {
-            return Ok(Some(self.preferred_body()));
-        }
-        let most = self.preferred_body().max(USEFUL_BODY_BYTES);
-        largest(USEFUL_BODY_BYTES, most, |bytes| self.fits(self.least_share(), bytes))
-    }
-
-    fn fits(&self, share: usize, body_bytes: usize) -> Result<bool, ConfigError> {
-        Ok(self.limits(share, body_bytes)?.memory_budget(self.cores).total_bytes() <= self.memory)
+    fn fits(&self) -> Result<bool, ConfigError> {
+        Ok(self.limits()?.memory_budget(self.cores).total_bytes() <= self.memory)
     }
 
     /// Returns the error for a budget that cannot hold a useful relay. It names a budget that can.
     fn too_small(&self) -> Result<ConfigError, ConfigError> {
-        let is_too_small = |mib: usize| Ok(Self { memory: mib << 20, ..*self }.largest_body()?.is_none());
-        let needed = largest(self.memory >> 20, BYTES_MAX >> 20, is_too_small)?.unwrap_or(self.memory >> 20) + 1;
+        let Self { settings, cores, machine, memory, .. } = *self;
+        let is_too_small = |mib: usize| Ok(!Self::smallest(settings, cores, machine, mib << 20).fits()?);
+        let given = memory >> 20;
+        let needed = largest(given, BYTES_MAX >> 20, is_too_small)?.unwrap_or(given) + 1;
         Ok(ConfigError::new(format!(
-            "AEP_MEMORY is {} MiB, but with AEP_CORES={} and these features the relay needs at least {needed} MiB; \
-             raise AEP_MEMORY or the container's memory limit, or lower AEP_CORES",
-            self.memory >> 20,
-            self.cores
+            "AEP_MEMORY is {given} MiB, but with AEP_CORES={cores} and these features the relay needs at least {needed} \
+             MiB; raise AEP_MEMORY or the container's memory limit, or lower AEP_CORES"
         )))
     }
 
-    /// Resolves the limits, scaling the defaults that affect memory by `share / SHARES`.
-    fn limits(&self, share: usize, body_bytes_max: usize) -> Result<AllLimits, ConfigError> {
-        let Self { settings, cores, machine, memory } = *self;
+    /// Resolves the limits, with this plan's defaults.
+    fn limits(&self) -> Result<AllLimits, ConfigError> {
+        let Self { settings, cores, machine, memory, message_bytes, connections, share } = *self;
+        let defaults = Limits::default();
+        let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.remembered_bytes_max));
         let scaled = |default: usize| default * share / SHARES;
         let (sessions, has_devices) = (settings.switch("sessions", false)?, settings.switch("devices", false)?);
         let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.given(flag).is_some());
-        let defaults = Limits { tls, cluster, sessions, body_bytes_max, ..Limits::default() };
         let possible = machine.connections(cores).min(limits::CONNECTIONS_MAX);
-        let wanted = scaled(possible.min(CONNECTIONS_DEFAULT)).max(self.useful_connections());
-        let waiting_bytes_max = defaults.devices.waiting_bytes_max.max(scaled(defaults.devices.waiting_bytes_max));
-        let devices = DeviceLimits { on: has_devices, waiting_bytes_max, ..defaults.devices };
-        // A write queue default of 0 is raised to its minimum, whatever the share.
-        let released =
-            Limits { devices, connections_max: wanted.clamp(1, possible), write_queue_bytes_max: 0, ..defaults };
+        let connections_max = scaled(possible.min(CONNECTIONS_DEFAULT)).max(connections).clamp(1, possible);
+        // Buffers that must hold whole bodies get at most half of the memory.
+        let body_bytes = (memory / 2 / Limits::bodies_min(cores)).clamp(MESSAGE_BYTES_MIN, defaults.body_bytes_max);
+        let waiting_bytes = defaults.devices.waiting_bytes_max;
+        let devices = DeviceLimits {
+            on: has_devices,
+            frame_bytes_max: if has_devices { message_bytes } else { defaults.devices.frame_bytes_max },
+            waiting_bytes_max: waiting_bytes.min(memory / 3).max(scaled(waiting_bytes)).max(1),
+            ..defaults.devices
+        };
+        let released = Limits {
+            tls,
+            cluster,
+            sessions,
+            devices,
+            connections_max,
+            body_bytes_max: body_bytes.min(message_bytes),
+            // A default of 0 is raised to its minimum, whatever the share.
+            write_queue_bytes_max: 0,
+            ..defaults
+        };
         let core = CoreSettings { history: settings.switch("history", false)?, ..CoreSettings::default() };
         let core = core.with_compression_within(memory / 4 / cores);
         resolve_limit_rows(settings, AllLimits { released, core }, cores, scaled)
@@ -166,10 +180,10 @@ mod tests {
     fn assert_useful(config: &Config, mib: usize, descriptors: u64) {
         let limits = &config.limits;
         assert!(config.budget().total_bytes() <= mib << 20, "{}", config.budget());
-        let connections = (3 * mib).min(5000).min(config.machine.connections(config.cores));
+        let connections = mib.min(1000).min(config.machine.connections(config.cores));
         assert!(limits.connections_max >= connections, "{} of {descriptors} descriptors", limits.connections_max);
         assert!(limits.remembered_bytes_max >= connections * 2048, "{}", config.budget());
-        assert!(limits.body_bytes_max >= 256 << 10, "{}", limits.body_bytes_max);
+        assert!(limits.body_bytes_max.min(limits.devices.frame_bytes_max) >= 256 << 10, "{limits:?}");
     }
 
     #[test]
@@ -210,6 +224,17 @@ mod tests {
         assert_eq!(compressed.limits.connections_max, plain.limits.connections_max);
         assert_eq!(compressed.limits.body_bytes_max, plain.limits.body_bytes_max);
         assert_eq!(resolve(256, 2, &FEATURES[..1], 20_000).unwrap().core_settings.compressors_max, 32);
+    }
+
+    #[test]
+    fn messages_shrink_only_if_the_relay_would_admit_too_few_connections() {
+        let roomy = resolve(768, 2, &["--devices"], 20_000).unwrap().limits;
+        assert_eq!((roomy.body_bytes_max, roomy.devices.frame_bytes_max), (16 << 20, 32 << 20));
+        assert!(roomy.connections_max >= 1244, "{}", roomy.connections_max);
+        let tight = resolve(768, 8, &["--devices"], 20_000).unwrap().limits;
+        assert!(tight.devices.frame_bytes_max < 32 << 20 && tight.connections_max >= 768);
+        let chosen = resolve(768, 8, &["--devices", "--max-connections=10"], 20_000).unwrap().limits;
+        assert_eq!(chosen.devices.frame_bytes_max, 32 << 20);
     }
 
     #[test]

@@ -410,7 +410,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "reload-socket",
         heading: "Operation",
-        help: "Unix socket for `aep-relay reload --socket`, which reports whether the relay has accepted the configuration",
+        help: "Unix socket through which `aep-relay reload` can ask for a reload and learn its result, without the admin listener",
         default: Some("default: none"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
@@ -580,7 +580,8 @@ pub(super) fn in_units(bytes: usize) -> String {
 }
 
 /// The settings that the memory budget counts, besides the [`SettingKind::Memory`] rows.
-const MEMORY_FACTORS: [&str; 4] = ["max-body", "max-connections", "compressors", "session-max-open"];
+const MEMORY_FACTORS: [&str; 6] =
+    ["max-body", "max-connections", "compressors", "session-max-open", "device-frame-bytes", "device-waiting-bytes"];
 
 /// Queues that only bridge short delays. More memory would not let the relay serve more, so their defaults never grow.
 const FIXED_QUEUES: [&str; 2] = ["delivery-bytes", "cluster-publish-bytes"];

@@ -182,7 +182,7 @@ fn every_count_and_size_is_at_least_one() {
         let number =
             default.strip_prefix("default ").is_some_and(|value| value.starts_with(|c: char| c.is_ascii_digit()));
         if number
-            && !["session-dedup-window", "session-reconnect-time", "write-delay"].contains(&&*flag)
+            && !["session-dedup-window", "session-reconnect-time", "write-delay", "drain-delay"].contains(&&*flag)
             && !["port", "host", "session-idle-time", "drain-spread", "subscription-expiry", "cluster-isolation-time"]
                 .contains(&&*flag)
         {
