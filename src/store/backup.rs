@@ -14,7 +14,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::directory::{self, DataDirectory};
 use super::history::{self, HISTORY_FILE};
-use super::{LOCK, StoreError, accounts};
+use super::{LOCK, StoreError, accounts, schema};
 
 /// The session transport's database in a data directory.
 pub(crate) const DELIVERY_FILE: &str = "delivery.db";
@@ -46,22 +46,39 @@ pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn
 /// Each restore gives the databases new cursors, so a backup can be restored any number of times.
 pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let names = databases_in(source, "restore", "name a directory that `aep-relay backup` has written")?;
-    let locks = names.iter().map(|name| DataDirectory::create_and_lock(target, lock_of(name)));
+    let is_used = |name: &&str| names.contains(name) || target.join(lock_of(name)).exists();
+    let locks = DATABASES.into_iter().filter(is_used).map(|name| DataDirectory::create_and_lock(target, lock_of(name)));
     let _locks = locks.collect::<Result<Vec<_>, _>>().map_err(|error| match error {
         StoreError::Locked(path, _) => format!("a relay is using {}; stop it first", path.display()),
         error => error.to_string(),
     })?;
-    // SQLite takes a truncated file for an empty database, which must not replace a real one.
-    if let Some(empty) =
-        names.iter().map(|name| source.join(name)).find(|path| fs::metadata(path).is_ok_and(|file| file.len() <= 1))
-    {
-        return Err(format!("{} is empty; nothing was restored", empty.display()).into());
+    for name in &names {
+        let database = source.join(name);
+        check_restorable(&database, name)
+            .map_err(|error| format!("cannot use {}: {error}; nothing was restored", database.display()))?;
     }
     write_partial_copies(&names, source, target).map_err(|error| format!("{error}; nothing was restored"))?;
     let finished = put_in_place(&names, target).map_err(|error| {
         format!("cannot finish the restore in {}: {error}; repeat it before you start the relay", target.display())
     });
     Ok(finished?)
+}
+
+/// Checks that a file is the kind of database that its name says, in a schema that this version can open.
+fn check_restorable(database: &Path, name: &str) -> Result<(), Box<dyn Error>> {
+    let (table, select_version, newest) = match name {
+        ACCOUNTS_FILE => ("accounts_schema", accounts::SELECT_SCHEMA, accounts::NEWEST_SCHEMA),
+        HISTORY_FILE => ("segment", "PRAGMA user_version", history::NEWEST_SCHEMA),
+        _ => ("dead_letter", "PRAGMA user_version", schema::NEWEST_SCHEMA),
+    };
+    let connection = open_original(&path::absolute(database)?)?;
+    if !connection.table_exists(None, table)? {
+        return Err(format!("the file is empty or is not a {name}").into());
+    }
+    if connection.query_row(select_version, [], |row| row.get::<_, u32>(0))? as usize > newest {
+        return Err("a newer version of aep-relay has written the file".into());
+    }
+    Ok(())
 }
 
 fn lock_of(database: &str) -> &'static str {
@@ -131,13 +148,7 @@ fn check_unused(target: &Path) -> Result<(), String> {
 fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     // SQLite would read a relative path that starts with `file:` as a URI.
     let (database, copy) = (path::absolute(database)?, path::absolute(copy)?);
-    // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE;
-    let connection = if database.ends_with(HISTORY_FILE) {
-        history::open_original(&database, flags)?
-    } else {
-        Connection::open_with_flags(&database, flags)?
-    };
+    let connection = open_original(&database)?;
     // SQLite accepts an empty file and keeps its mode.
     let file = directory::create_new(&copy)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
@@ -150,6 +161,16 @@ fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
         history::mark_copy(&open_copy(&copy)?)?;
     }
     Ok(file.sync_all()?)
+}
+
+fn open_original(database: &Path) -> Result<Connection, Box<dyn Error>> {
+    // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE;
+    if database.ends_with(HISTORY_FILE) {
+        history::open_original(database, flags)
+    } else {
+        Ok(Connection::open_with_flags(database, flags)?)
+    }
 }
 
 fn open_copy(copy: &Path) -> rusqlite::Result<Connection> {

@@ -140,6 +140,7 @@ const MIGRATIONS: &[&str] = &[
     END;
 ",
 ];
+pub(super) const NEWEST_SCHEMA: usize = MIGRATIONS.len();
 
 /// The largest file, in pages, that is checked completely. That takes a second or two.
 const CHECKED_PAGES_MAX: i64 = 64 << 10;

@@ -39,7 +39,8 @@ fn work(server: &Server) -> [(Value, Value); 2] {
 }
 
 /// Submits more tasks than were lost, and resumes each session in every way from the lost position.
-fn expect_notices(server: &Server, lost: &[(Value, Value); 2]) {
+/// `may_be_ahead` is set if the lost position can lie beyond the end of the log, where no replay can start.
+fn expect_notices(server: &Server, lost: &[(Value, Value); 2], may_be_ahead: bool) {
     let new: Vec<_> = (0..20).map(|_| task()).collect();
     server.submit(&new);
     for (mode, (last, ready)) in MODES.into_iter().zip(lost) {
@@ -52,7 +53,12 @@ fn expect_notices(server: &Server, lost: &[(Value, Value); 2]) {
         let mut stream = Stream::join(server, mode);
         let filter = json!({"types": ["task.*"], "delivery_mode": mode, "from_cursor": last["delivery"]["cursor"]});
         server.accept(mode, &[event("subscription.requested", filter)]);
-        let end = stream.skip_to("event.replayed");
+        let is_end = |event: &Value| event["type"] == "event.replayed" || event["type"] == "subscription.rejected";
+        let end = std::iter::repeat_with(|| stream.event()).find(is_end).unwrap();
+        if may_be_ahead && end["type"] == "subscription.rejected" {
+            assert!(end.to_string().contains("earliest_cursor"), "{end}");
+            continue;
+        }
         assert_eq!((&end["payload"]["gap"], &end["payload"]["events_replayed"]), (&json!(true), &json!(20)), "{end}");
     }
 }
@@ -99,7 +105,7 @@ fn restore_sqlite(save: fn(&Server, &str), rounds: usize, restore: impl Fn(&Serv
         restore(&server, &copy);
         server.crash();
     }
-    expect_notices(&server, &lost.unwrap());
+    expect_notices(&server, &lost.unwrap(), rounds > 1);
 }
 
 #[test]
@@ -142,10 +148,13 @@ fn a_refused_restore_changes_nothing() {
     refused(&server, &format!("{copy}/missing"), "no database to restore");
     let whole = fs::read(format!("{copy}/delivery.db")).unwrap();
     // The intact database comes first, and must not be restored alone.
-    for broken in [&[][..], b"not a database", &whole[..whole.len() / 2]] {
+    for broken in [&[][..], b"not a database", &whole[..whole.len() / 2], &whole] {
         fs::write(format!("{copy}/accounts.db"), broken).unwrap();
         refused(&server, &copy, "nothing was restored");
     }
+    fs::remove_file(format!("{copy}/accounts.db")).unwrap();
+    rusqlite::Connection::open(format!("{copy}/delivery.db")).unwrap().pragma_update(None, "user_version", 99).unwrap();
+    refused(&server, &copy, "newer version");
     server.crash();
     assert_eq!(Stream::open(&server, MODES[0]).skip_to("task.submitted")["id"], kept["id"]);
 }
@@ -174,5 +183,5 @@ fn a_restored_postgresql_dump_reuses_no_cursor_after_the_manuals_statement() {
     assert!(server.term().success());
     run("pg_restore", &["--clean", &dump]);
     psql(&database, &statement("sessions.md", "UPDATE delivery_session SET sequence_reserved"));
-    expect_notices(&start(), &lost);
+    expect_notices(&start(), &lost, false);
 }

@@ -50,6 +50,8 @@ pub use database::AccountsDatabase;
 
 /// The lock file that keeps a second relay from using the SQLite accounts. CLI commands ignore it.
 pub(super) const LOCK: &str = "accounts.lock";
+pub(super) const NEWEST_SCHEMA: usize = statements::MIGRATIONS.len();
+pub(super) const SELECT_SCHEMA: &str = statements::SCHEMA_STEPS;
 
 /// Limits and timeouts of the account database.
 #[derive(Debug, Clone, Copy)]

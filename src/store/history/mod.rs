@@ -52,6 +52,7 @@ use rusqlite::{Connection, params};
 use super::StoreError;
 use super::directory::{self, DataDirectory};
 pub(super) use backup::{mark_copy, open_original};
+pub(super) use schema::NEWEST_SCHEMA;
 pub(crate) use by_arrival::ScannedEvent;
 pub(crate) use by_position::ScannedPlace;
 pub(crate) use by_recency::OldestSearch;

@@ -14,6 +14,7 @@ pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never change a released migration. Add another.
 const MIGRATIONS: &[&str] = &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0", INDEXES];
+pub(in crate::store) const NEWEST_SCHEMA: usize = MIGRATIONS.len();
 
 const TABLES: &str = "
     CREATE TABLE state (
