@@ -622,9 +622,9 @@ pub trait Outbox {
     /// Chooses whether a WebSocket stays open beyond its idle timeout. The engine then calls [`Service::on_alarm`] at
     /// each ping while the peer [is silent](Outbox::is_silent), and once when it is active again.
     fn tolerate_silence(&mut self, _conn: ConnId, _tolerate: bool) {}
-    /// Pings a WebSocket now. If the peer is not active within ten seconds, the engine closes the connection if
-    /// `must_answer`, and otherwise reports it as after [`Outbox::tolerate_silence`].
-    fn probe_peer(&mut self, _conn: ConnId, _must_answer: bool) {}
+    /// Pings a WebSocket now. A peer that is not active within ten seconds is reported as silent, as after
+    /// [`Outbox::tolerate_silence`]. On Linux, the connection ends if not even the peer's kernel acknowledges the ping.
+    fn probe_peer(&mut self, _conn: ConnId) {}
     /// Returns whether a WebSocket's peer has missed its idle timeout or a probe, and has not been active since.
     fn is_silent(&self, _conn: ConnId) -> bool {
         false

@@ -24,6 +24,8 @@ mod commands;
 mod compression;
 mod curl;
 mod cursors;
+#[cfg(feature = "client")]
+mod dead_links;
 mod default_proxies;
 mod device_browser;
 mod devtools;

@@ -54,7 +54,11 @@ fn expect_notices(server: &Server, lost: &[(Value, Value); 2], may_be_ahead: boo
         let filter = json!({"types": ["task.*"], "delivery_mode": mode, "from_cursor": last["delivery"]["cursor"]});
         server.accept(mode, &[event("subscription.requested", filter)]);
         let is_end = |event: &Value| event["type"] == "event.replayed" || event["type"] == "subscription.rejected";
-        let end = std::iter::repeat_with(|| stream.event()).find(is_end).unwrap();
+        let mut events = std::iter::repeat_with(|| stream.told()).filter_map(|told| match told {
+            Told::Event { data, .. } => serde_json::from_str(&data).ok(),
+            _ => None,
+        });
+        let end = events.find(is_end).unwrap();
         if may_be_ahead && end["type"] == "subscription.rejected" {
             assert!(end.to_string().contains("earliest_cursor"), "{end}");
             continue;

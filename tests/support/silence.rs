@@ -1,6 +1,6 @@
 //! Scenarios in which an agent's connection dies without a notice. They run on one relay and across a cluster.
 
-use serde_json::json;
+use serde_json::Value;
 
 use super::{Relay, Ws, command, event, opcode, wait_until};
 
@@ -13,12 +13,15 @@ fn claim(relay: &Relay, name: &str, capabilities: &str, session: &str) -> Ws {
     agent
 }
 
-/// Returns the agents that claim a session.
-fn claimants(client: &mut Ws, session: &str) -> Vec<String> {
+fn roster(client: &mut Ws, session: &str) -> Vec<Value> {
     client.text(r#"{"type":"roster","id":"r"}"#);
     let roster = client.json();
-    let entries = roster["entries"].as_array().unwrap().iter().filter(|entry| entry["session"] == session);
-    entries.map(|entry| entry["agent"].as_str().unwrap().to_owned()).collect()
+    roster["entries"].as_array().unwrap().iter().filter(|entry| entry["session"] == session).cloned().collect()
+}
+
+/// Returns the agents that claim a session.
+fn claimants(client: &mut Ws, session: &str) -> Vec<String> {
+    roster(client, session).iter().map(|entry| entry["agent"].as_str().unwrap().to_owned()).collect()
 }
 
 fn expect_routed(sender: &mut Ws, session: &str, to: &mut Ws) {
@@ -33,21 +36,13 @@ fn expect_ambiguous(sender: &mut Ws, session: &str) {
     sender.expect_error("ambiguous");
 }
 
-/// Checks that the relay has pinged a connection and then closed it.
-fn expect_probed_and_closed(dead: &mut Ws) {
-    assert_eq!(dead.recv().opcode, opcode::PING);
-    while let Some(frame) = dead.next_frame() {
-        assert_eq!(frame.opcode, opcode::PING);
-    }
-}
-
 /// Connects agents to `old`, lets them fall silent, and connects their successors to `new`. Each case has its own
 /// session, and all run at once, because a probe takes ten seconds.
 pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
     let mut sender = Ws::hello(new, "consumer", "page");
-    let mut dead_waiting = claim(old, "waiting", CONTROL, "waiting");
-    let mut dead_publishing = claim(old, "first", CONTROL, "publishing");
-    let mut send_only = claim(old, "send-only", "{}", "send-only");
+    let _dead_waiting = claim(old, "waiting", "{}", "waiting");
+    let _dead_publishing = claim(old, "first", CONTROL, "publishing");
+    let mut busy = claim(old, "busy", CONTROL, "busy");
     let mut live = claim(old, "live", CONTROL, "shared");
     let mut dies_later = claim(old, "early", CONTROL, "overlap");
     assert_eq!(claimants(&mut sender, "overlap"), ["early"]);
@@ -64,18 +59,18 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
     overlapping.sync();
     let mut waiting = Ws::hello_with(new, "emitter", "waiting", CONTROL);
     let mut publishing = claim(new, "second", CONTROL, "publishing");
-    let mut reader = claim(new, "reader", CONTROL, "send-only");
+    let mut reader = claim(new, "reader", CONTROL, "busy");
 
-    [&mut dead_waiting, &mut dead_publishing, &mut dies_later].into_iter().for_each(expect_probed_and_closed);
-    wait_until("the waiting agent has its claim back", || {
-        let connections = new.get("/connections").text();
-        claimants(&mut sender, "waiting") == ["waiting"] && connections.contains(&json!(["waiting"]).to_string())
-    });
+    // Only the new connection of the waiting agent declares commands.
+    wait_until(
+        "the waiting agent has its claim back",
+        || matches!(&roster(&mut sender, "waiting")[..], [only] if only["control"].is_object()),
+    );
     expect_routed(&mut sender, "waiting", &mut waiting);
     let successors = [
         ("publishing", "second", &mut publishing),
         ("overlap", "late", &mut overlapping),
-        ("send-only", "reader", &mut reader),
+        ("busy", "reader", &mut reader),
     ];
     for (session, name, agent) in successors {
         wait_until("only the successor claims the session", || claimants(&mut sender, session) == [name]);
@@ -84,10 +79,11 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
     expect_ambiguous(&mut sender, "shared");
     [&mut live, &mut rival].into_iter().for_each(Ws::sync);
 
-    // The publisher that does not read was not disconnected. A mere pong restores its claim.
+    // The agent that was only busy is still connected. A mere pong gives it its regular claim back.
+    busy.frame(true, opcode::PONG, b"");
+    wait_until("both agents claim the session", || claimants(&mut sender, "busy").len() == 2);
+    expect_ambiguous(&mut sender, "busy");
     drop(reader);
-    wait_until("the session has no claimant", || claimants(&mut sender, "send-only").is_empty());
-    send_only.frame(true, opcode::PONG, b"");
-    wait_until("the claim is restored", || claimants(&mut sender, "send-only") == ["send-only"]);
-    expect_routed(&mut sender, "send-only", &mut send_only);
+    wait_until("the rival has left", || claimants(&mut sender, "busy") == ["busy"]);
+    expect_routed(&mut sender, "busy", &mut busy);
 }

@@ -240,9 +240,9 @@ impl ClusterNode {
                     self.change_claim(ConnKey::new(core, conn), &session, ClaimChange::End { lapsed: true });
                 }
             }
-            ClusterRequest::Restore { conn, details, sessions } => {
+            ClusterRequest::Reclaim { conn, details, sessions, restored } => {
                 for session in sessions {
-                    let change = ClaimChange::Begin { details: &details, restored: true };
+                    let change = ClaimChange::Begin { details: &details, restored };
                     self.change_claim(ConnKey::new(core, conn), &session, change);
                 }
             }

@@ -40,9 +40,10 @@ pub(in crate::engine) struct WebSocket {
     stagger: Stagger,
     /// Whether the pings are already staggered. If not, `stagger` shortens the wait for the next one.
     is_staggered: bool,
-    /// Set while the last ping is a probe that the peer has not answered.
-    probe: Option<SilencePolicy>,
-    idle_policy: SilencePolicy,
+    /// Whether the last ping is a probe that the peer has not answered.
+    is_probed: bool,
+    /// Whether the connection stays open beyond its idle timeout.
+    tolerates_silence: bool,
     /// Whether the peer has missed a timeout that did not close the connection, and has not been active since.
     is_silent: bool,
     /// The bytes of pongs queued since the queue last had none.
@@ -56,13 +57,6 @@ enum WebSocketState {
     Open,
     Closing,
     Closed,
-}
-
-/// What happens when a peer stays silent for too long.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) enum SilencePolicy {
-    Close,
-    Report,
 }
 
 /// The result of one decoding step.
@@ -106,8 +100,8 @@ impl WebSocket {
             pinged_at: now,
             stagger: Stagger::default(),
             is_staggered: false,
-            probe: None,
-            idle_policy: SilencePolicy::Close,
+            is_probed: false,
+            tolerates_silence: false,
             is_silent: false,
             pong_bytes: 0,
             pongs_end: 0,
@@ -240,7 +234,7 @@ impl WebSocket {
     /// Records that the peer sent data or resumed reading. Returns whether that ends a reported silence.
     pub(in crate::engine) const fn on_activity(&mut self, now: Now) -> bool {
         self.active_at = now;
-        self.probe = None;
+        self.is_probed = false;
         std::mem::replace(&mut self.is_silent, false)
     }
 
@@ -248,15 +242,20 @@ impl WebSocket {
         self.is_silent
     }
 
-    pub(in crate::engine) const fn set_idle_policy(&mut self, policy: SilencePolicy) {
-        self.idle_policy = policy;
+    /// Returns whether this ends the tolerance for a peer that is already silent, so that its timeout must be checked.
+    pub(in crate::engine) const fn tolerate_silence(&mut self, tolerate: bool) -> bool {
+        std::mem::replace(&mut self.tolerates_silence, tolerate) && !tolerate && self.is_silent
     }
 
-    /// Appends a ping to `out` that the peer must follow with activity within [`PROBE_TIME`], unless one is pending.
-    pub(in crate::engine) fn probe(&mut self, policy: SilencePolicy, now: Now, out: &mut Vec<u8>) {
-        if self.probe.is_none() {
+    pub(in crate::engine) const fn is_probed(&self) -> bool {
+        self.is_probed
+    }
+
+    /// Appends a ping to `out`, unless a probe is pending. Without activity within [`PROBE_TIME`], the peer is silent.
+    pub(in crate::engine) fn probe(&mut self, now: Now, out: &mut Vec<u8>) {
+        if !self.is_probed {
             encode_ping(out, b"");
-            (self.probe, self.pinged_at, self.is_staggered) = (Some(policy), now, false);
+            (self.is_probed, self.pinged_at, self.is_staggered) = (true, now, false);
         }
     }
 
@@ -286,7 +285,7 @@ impl WebSocket {
         out: &mut Vec<u8>,
     ) -> Silence {
         if !read {
-            (self.active_at, self.probe) = (now, None);
+            (self.active_at, self.is_probed) = (now, false);
         }
         let active_at = self.active_at.max(awake_since);
         let is_ping_due = self.ping_at().is_due(now);
@@ -294,12 +293,12 @@ impl WebSocket {
             Liveness::Silence { silence_max, .. } => active_at.after(silence_max).is_due(now),
             Liveness::Ticks { silence_max, .. } => is_ping_due && active_at.after(silence_max).0 < now.0,
         };
-        let is_probe_due = self.probe_due(awake_since).is_some_and(|due| due.is_due(now));
-        let missed = [self.probe.take_if(|_| is_probe_due), is_idle.then_some(self.idle_policy)];
-        if missed.contains(&Some(SilencePolicy::Close)) {
+        if is_idle && !self.tolerates_silence {
             return Silence::TooLong;
         }
-        self.is_silent |= missed.contains(&Some(SilencePolicy::Report));
+        let has_missed_probe = self.probe_due(awake_since).is_some_and(|due| due.is_due(now));
+        self.is_probed &= !has_missed_probe;
+        self.is_silent |= is_idle || has_missed_probe;
         if is_ping_due {
             encode_ping(out, b"");
             let due = Now(self.ping_at().0);
@@ -316,7 +315,7 @@ impl WebSocket {
     /// Returns the time of the next liveness check.
     pub(in crate::engine) fn next_check(&self, awake_since: Now) -> Deadline {
         let next = match self.rules.liveness {
-            Liveness::Silence { silence_max, .. } if !self.is_silent => {
+            Liveness::Silence { silence_max, .. } if !(self.is_silent && self.tolerates_silence) => {
                 self.ping_at().min(self.active_at.max(awake_since).after(silence_max))
             }
             Liveness::Silence { .. } | Liveness::Ticks { .. } => self.ping_at(),
@@ -325,7 +324,7 @@ impl WebSocket {
     }
 
     fn probe_due(&self, awake_since: Now) -> Option<Deadline> {
-        self.probe.map(|_| self.pinged_at.max(awake_since).after(PROBE_TIME))
+        self.is_probed.then(|| self.pinged_at.max(awake_since).after(PROBE_TIME))
     }
 
     fn ping_at(&self) -> Deadline {
@@ -468,7 +467,7 @@ mod tests {
     fn a_tolerated_silence_is_reported_and_ends_with_any_activity() {
         assert_eq!(run_checks(&mut websocket(), 0, 1000), Some(90));
         let mut ws = websocket();
-        ws.set_idle_policy(SilencePolicy::Report);
+        ws.tolerate_silence(true);
         assert_eq!((run_checks(&mut ws, 0, 89), ws.is_silent()), (None, false));
         assert_eq!((run_checks(&mut ws, 90, 1000), ws.is_silent()), (None, true));
         assert_eq!([ws.on_activity(Now(1_000_000)), ws.on_activity(Now(1_000_000))], [true, false]);
@@ -477,23 +476,23 @@ mod tests {
 
     #[test]
     fn a_probe_needs_activity_after_it_within_ten_seconds() {
-        let probed = |policy| {
+        let probed = || {
             let mut ws = websocket();
             ws.on_activity(Now(5000));
-            ws.probe(policy, Now(5000), &mut Vec::new());
-            ws.probe(policy, Now(9000), &mut Vec::new());
+            ws.probe(Now(5000), &mut Vec::new());
+            ws.probe(Now(9000), &mut Vec::new());
             ws
         };
-        assert_eq!(run_checks(&mut probed(SilencePolicy::Close), 9, 60), Some(15));
-        let mut reported = probed(SilencePolicy::Report);
-        assert_eq!((run_checks(&mut reported, 9, 15), reported.is_silent()), (None, true));
-        let mut answered = probed(SilencePolicy::Close);
+        let mut unanswered = probed();
+        assert_eq!((run_checks(&mut unanswered, 9, 14), unanswered.is_silent()), (None, false));
+        assert_eq!((run_checks(&mut unanswered, 14, 15), unanswered.is_silent()), (None, true));
+        assert_eq!(run_checks(&mut unanswered, 16, 1000), Some(95), "only the idle timeout closes the connection");
+        let [mut answered, mut unread, mut paused] = [(); 3].map(|()| probed());
         answered.on_activity(Now(5000));
-        assert_eq!(run_checks(&mut answered, 9, 60), None);
-        let mut unread = probed(SilencePolicy::Close);
-        assert_ne!(unread.on_deadline(Now(15_000), Now(0), false, &mut Vec::new()), Silence::TooLong);
-        let mut paused = probed(SilencePolicy::Close);
-        assert_ne!(paused.on_deadline(Now(60_000), Now(59_000), true, &mut Vec::new()), Silence::TooLong);
+        run_checks(&mut answered, 9, 60);
+        unread.on_deadline(Now(15_000), Now(0), false, &mut Vec::new());
+        paused.on_deadline(Now(60_000), Now(59_000), true, &mut Vec::new());
+        assert_eq!([answered, unread, paused].map(|ws| ws.is_silent()), [false; 3]);
     }
 
     #[test]

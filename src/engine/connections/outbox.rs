@@ -12,7 +12,6 @@ use std::time::{Duration, SystemTime};
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::timers::NEVER;
-use crate::engine::connection::websocket::SilencePolicy;
 use crate::engine::connections::pacing;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
@@ -22,7 +21,7 @@ use crate::engine::service::{
     SendLane, Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
-use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, Room};
+use crate::limits::{PEER_SILENCE_MAX, PROBE_ACK_TIME, PROBE_TIME, Room};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::response::encode_interim_continue;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
@@ -177,22 +176,28 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn tolerate_silence(&mut self, id: ConnId, tolerate: bool) {
+        let now = self.resources.clock.now();
         if let Some(mut conn) = find_open(self, id)
             && let ProtocolState::WebSocket(protocol) = &mut conn.protocol
+            && protocol.tolerate_silence(tolerate)
         {
-            protocol.set_idle_policy(if tolerate { SilencePolicy::Report } else { SilencePolicy::Close });
+            conn.set_deadline(Deadline(now.0));
         }
     }
 
-    fn probe_peer(&mut self, id: ConnId, must_answer: bool) {
-        let policy = if must_answer { SilencePolicy::Close } else { SilencePolicy::Report };
+    fn probe_peer(&mut self, id: ConnId) {
         let now = self.resources.clock.now();
         let Some(mut conn) = find_open(self, id) else { return };
         conn.queue(|conn, out| {
             if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
-                protocol.probe(policy, now, out);
+                protocol.probe(now, out);
             }
         });
+        // The kernel would also apply the timeout to a live peer that has left the socket full.
+        if conn.flags.writable {
+            conn.flags.has_probe_timeout = true;
+            conn.socket.set_stall_timeout(Some(PROBE_ACK_TIME));
+        }
         let due = now.after(PROBE_TIME).min(conn.timers.deadline());
         conn.set_deadline(due);
     }

@@ -181,10 +181,10 @@ impl Relay {
         }
     }
 
-    pub(in crate::relay) fn announce_restored_claims(&self, conn: ConnId, sessions: Vec<Arc<str>>) {
+    pub(in crate::relay) fn announce_to_cluster(&self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
         let Some(cluster) = &self.cluster else { return };
         let details = claim_details(&self.parties, conn);
-        (cluster.link.send)(self.core, ClusterRequest::Restore { conn, details, sessions });
+        (cluster.link.send)(self.core, ClusterRequest::Reclaim { conn, details, sessions, restored });
     }
 
     /// Begins a subscription. In a cluster, a replay first waits for every event that any relay has accepted.

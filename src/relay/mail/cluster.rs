@@ -122,11 +122,13 @@ pub(crate) enum ClusterRequest {
         conn: ConnId,
         sessions: Vec<Box<str>>,
     },
-    /// A reconnected client has these claims again.
-    Restore {
+    /// A client that has reconnected, or is no longer silent, has these claims again.
+    Reclaim {
         conn: ConnId,
         details: ClaimDetails,
         sessions: Vec<Arc<str>>,
+        /// Whether they yield to any other claim.
+        restored: bool,
     },
     /// This client has connected, so its connections on other relays must be probed.
     Connected(ClientTag),

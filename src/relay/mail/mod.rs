@@ -163,6 +163,8 @@ pub enum OwnerInput {
     ReadPage(Box<PageRequest>),
     /// A reconnected client has its claims on these sessions again, all of which belong to this owner.
     RestoreClaims(Box<Claimant>, Vec<Arc<str>>),
+    /// A client that was silent has its regular claims on these sessions again.
+    ResumeClaims(Box<Claimant>, Vec<Arc<str>>),
     /// Claims of a connection end.
     Unclaim {
         /// The connection, on the sender's core.

@@ -68,13 +68,16 @@ impl OwnerCommands {
         for note in notes.iter().skip(first).take_while(|note| note.event as usize == index) {
             let at = (from, note.conn);
             match &note.begins {
-                Some((name, control)) => {
-                    self.claims.begin(name, Claimant { at, control: control.clone() });
-                    self.probe_claimants(sent, session, Some(at));
-                }
+                Some((name, control)) => self.begin(sent, name, Claimant { at, control: control.clone() }),
                 None => self.claims.end(session, at),
             }
         }
+    }
+
+    pub(super) fn begin(&mut self, sent: &mut RelayMailQueue, session: &Arc<str>, claimant: Claimant) {
+        let at = claimant.at;
+        self.claims.begin(session, claimant);
+        self.probe_claimants(sent, session, Some(at));
     }
 
     pub(super) fn restore(&mut self, sent: &mut RelayMailQueue, claimant: &Claimant, sessions: Vec<Arc<str>>) {

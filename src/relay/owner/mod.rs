@@ -285,6 +285,10 @@ impl Owner {
                     spent.events += sessions.len();
                     self.commands.restore(sent, &claimant, sessions);
                 }
+                OwnerInput::ResumeClaims(claimant, sessions) => {
+                    spent.events += sessions.len();
+                    sessions.iter().for_each(|session| self.commands.begin(sent, session, (*claimant).clone()));
+                }
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
                     self.commands.unclaim((from, conn), &sessions);

@@ -90,6 +90,10 @@ impl ClaimedSessions {
         self.claimed.take_if(|claimed| claimed.sessions.is_empty());
     }
 
+    pub(super) fn is_restored(&self, session: &str) -> bool {
+        self.claimed.as_ref().is_some_and(|claimed| claimed.restored.contains(session))
+    }
+
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.claimed.is_none()

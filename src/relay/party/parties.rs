@@ -1,7 +1,8 @@
 //! The table of one core's WebSocket clients, with their hellos and claims (protocol §6).
 //!
-//! Invariants: the memory of hellos and claims is charged ([`Shared::remember`]) until they are removed. A disconnected
-//! client's claims are withdrawn from the owners a limited number at a time, after the events that made them.
+//! Invariants: a client has either claims or suspended claims, never both. The memory of hellos and claims is charged
+//! ([`Shared::remember`]) until they are removed. A disconnected client's claims are withdrawn from the owners a
+//! limited number at a time, after the events that made them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -87,7 +88,8 @@ impl Parties {
 
     /// Restores claims while the limits on claims allow it, and removes the others from `sessions`.
     pub(super) fn restore(&mut self, conn: ConnId, sessions: &mut Vec<Arc<str>>) {
-        let Some(party) = self.by_conn.get_mut(conn).filter(|_| !self.shared.remembers_too_much(0)) else {
+        let may_claim = |party: &&mut Party| party.suspended.is_empty() && !self.shared.remembers_too_much(0);
+        let Some(party) = self.by_conn.get_mut(conn).filter(may_claim) else {
             return sessions.clear();
         };
         let (limits, before) = (&self.shared.limits, party.claims.bytes());
@@ -128,7 +130,7 @@ impl Parties {
     /// Ends the claims of a client that is being disconnected. It can receive no more commands, although its socket may
     /// still be open.
     pub fn on_disconnecting(&mut self, conn: ConnId) {
-        self.take_suspended(conn);
+        self.forget_suspended(conn);
         if let Some(party) = self.by_conn.get_mut(conn) {
             let claims = std::mem::take(&mut party.claims);
             self.schedule_withdrawal(conn, claims);
@@ -137,7 +139,7 @@ impl Parties {
 
     /// Removes a closed connection and schedules the withdrawal of its claims.
     pub fn on_gone(&mut self, conn: ConnId) {
-        self.take_suspended(conn);
+        self.forget_suspended(conn);
         let Some(party) = self.by_conn.remove(conn) else { return };
         if let Some(hello) = &party.hello {
             self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
@@ -150,18 +152,21 @@ impl Parties {
     /// because the client's next event may claim one of the sessions again.
     pub(super) fn suspend_claims(&mut self, conn: ConnId, sent: &mut RelayMailQueue) {
         let Some(Party { claims, suspended, .. }) = self.by_conn.get_mut(conn) else { return };
-        let before = claims.bytes() + suspended.bytes();
-        let sessions = std::iter::from_fn(|| claims.pop_oldest()).inspect(|session| drop(suspended.begin(session)));
-        withdraw(&self.shared, conn, sessions, sent);
-        self.shared.remember(&self.metrics, before, suspended.bytes());
+        withdraw(&self.shared, conn, claims.iter_from(0).map(|(_, session)| session), sent);
+        *suspended = std::mem::take(claims);
     }
 
-    /// Removes and returns the sessions of a client's suspended claims, oldest first.
-    pub(super) fn take_suspended(&mut self, conn: ConnId) -> Vec<Arc<str>> {
-        let party = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty());
-        let Some(Party { suspended, .. }) = party else { return Vec::new() };
-        self.shared.remember(&self.metrics, suspended.bytes(), 0);
-        std::iter::from_fn(|| suspended.pop_oldest()).collect()
+    /// Moves a client's suspended claims back. Returns the client if it had any.
+    pub(super) fn resume_claims(&mut self, conn: ConnId) -> Option<&Party> {
+        let party = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty())?;
+        party.claims = std::mem::take(&mut party.suspended);
+        Some(party)
+    }
+
+    fn forget_suspended(&mut self, conn: ConnId) {
+        if let Some(party) = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty()) {
+            self.shared.remember(&self.metrics, std::mem::take(&mut party.suspended).bytes(), 0);
+        }
     }
 
     fn schedule_withdrawal(&mut self, conn: ConnId, claims: ClaimedSessions) {
@@ -192,12 +197,13 @@ impl Parties {
 fn withdraw(
     shared: &Shared,
     conn: ConnId,
-    sessions: impl Iterator<Item = Arc<str>>,
+    sessions: impl Iterator<Item = impl AsRef<str>>,
     sent: &mut RelayMailQueue,
 ) -> usize {
     let mut by_owner: Vec<Vec<Box<str>>> = vec![Vec::new(); shared.owners.cores()];
     for session in sessions {
-        by_owner[usize::from(shared.owners.owner_of(session.as_bytes()).0)].push(Box::from(&*session));
+        let session = session.as_ref();
+        by_owner[usize::from(shared.owners.owner_of(session.as_bytes()).0)].push(Box::from(session));
     }
     let count = by_owner.iter().map(Vec::len).sum();
     let ended = (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty());

@@ -47,20 +47,25 @@ impl Relay {
             let (grants, agent) = (&ActivityGrants::of(principal).publish, hello.full_agent());
             sessions.retain(|session| grants.reveals(session, agent.as_deref()));
         }
-        let claimant = Claimant { at: (self.core, conn), control: hello.control.clone() };
         self.parties.restore(conn, &mut sessions);
-        if sessions.is_empty() {
-            return;
-        }
+        self.announce_claims(conn, sessions, true);
+    }
+
+    /// Tells the sessions' owners, or the cluster, of claims that no event has made.
+    pub(super) fn announce_claims(&mut self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
+        let hello = self.parties.get(conn).and_then(|party| party.hello.as_ref());
+        let Some(hello) = hello.filter(|_| !sessions.is_empty()) else { return };
         if self.cluster.is_some() {
-            return self.announce_restored_claims(conn, sessions);
+            return self.announce_to_cluster(conn, sessions, restored);
         }
+        let claimant = Claimant { at: (self.core, conn), control: hello.control.clone() };
+        let request = if restored { OwnerInput::RestoreClaims } else { OwnerInput::ResumeClaims };
         let mut by_owner: Vec<Vec<Arc<str>>> = vec![Vec::new(); self.shared.owners.cores()];
         for session in sessions {
             by_owner[usize::from(self.shared.owners.owner_of(session.as_bytes()).0)].push(session);
         }
         for (owner, sessions) in (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty()) {
-            let input = OwnerInput::RestoreClaims(Box::new(claimant.clone()), sessions);
+            let input = request(Box::new(claimant.clone()), sessions);
             self.sent.push_back((owner, RelayMail::Owner(input)));
         }
     }

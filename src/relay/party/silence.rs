@@ -1,8 +1,10 @@
 //! Keeps a silent client from blocking or swallowing commands, without losing its later events (§6.2, §6.5).
 //!
-//! A publisher that does not read its socket answers no pings, and would not notice a close either. Its connection
+//! A busy agent that does not read its socket answers no pings, and would not notice a close either. Its connection
 //! therefore stays open, and only its claims are suspended until it is active again. The kernel ends the connection if
 //! the peer has vanished.
+
+use std::sync::Arc;
 
 use crate::engine::service::{ConnId, Outbox, Post};
 use crate::relay::Relay;
@@ -11,10 +13,8 @@ use crate::relay::mail::RelayMail;
 impl Relay {
     /// Checks whether a claimant is alive, because another connection competes for its commands.
     pub(in crate::relay) fn probe_claimant(&self, out: &mut dyn Outbox, conn: ConnId) {
-        let claimant = self.parties.get(conn).filter(|party| !party.claims.is_empty() || !party.suspended.is_empty());
-        if let Some(hello) = claimant.and_then(|party| party.hello.as_ref()) {
-            // A client that declares commands has promised to read.
-            out.probe_peer(conn, hello.control.as_str().is_some());
+        if self.parties.get(conn).is_some_and(|party| !party.claims.is_empty() || !party.suspended.is_empty()) {
+            out.probe_peer(conn);
         }
     }
 
@@ -23,7 +23,13 @@ impl Relay {
         if !out.out().is_silent(conn) {
             return self.resume_claims(conn);
         }
-        if self.parties.get(conn).is_some_and(|party| !party.claims.is_empty()) {
+        let Some(party) = self.parties.get(conn) else { return };
+        if party.claims.is_empty() {
+            // A subscriber without a claim is taken for a consumer, which the idle timeout disconnects.
+            if party.suspended.is_empty() && !self.reader.subscriptions().of(conn).is_empty() {
+                out.outbox().tolerate_silence(conn, false);
+            }
+        } else {
             self.on_client_disconnected(out.out(), conn);
             // A withdrawal must not overtake the event that made the claim.
             self.flush_websocket_events(out);
@@ -32,16 +38,16 @@ impl Relay {
         }
     }
 
-    /// Gives a client its suspended claims back. Like those of a reconnect, they yield to any other claimant.
+    /// Gives a client its suspended claims back, exactly as they were.
     #[cold]
     pub(super) fn resume_claims(&mut self, conn: ConnId) {
-        let sessions = self.parties.take_suspended(conn);
-        if sessions.is_empty() {
-            return;
-        }
-        if let Some(client) = self.parties.get(conn).and_then(|party| party.hello.as_ref()?.client()) {
+        let Some(party) = self.parties.resume_claims(conn) else { return };
+        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) {
             self.shared.counts.lapsed_claims.resume(client, (self.core, conn));
         }
-        self.restore_claims(conn, sessions);
+        let sessions = party.claims.iter_from(0).map(|(_, session)| Arc::from(session));
+        let (restored, regular) = sessions.partition(|session: &Arc<str>| party.claims.is_restored(session));
+        self.announce_claims(conn, restored, true);
+        self.announce_claims(conn, regular, false);
     }
 }

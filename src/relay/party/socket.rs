@@ -140,9 +140,6 @@ impl Relay {
                     return self.throttle(out.outbox(), conn, text, at);
                 }
                 let claim = self.parties.publish(conn, &event);
-                if claim.is_some() {
-                    out.outbox().tolerate_silence(conn, true);
-                }
                 let bytes = event.raw().len();
                 self.ingest.push_websocket_event(&self.shared, event, claim);
                 // Check the backpressure before `end_excess_claims` can send the event.
@@ -232,7 +229,6 @@ impl Relay {
         let Some(party) = self.parties.get(conn) else { return };
         let grants = principal.map(|principal| &ActivityGrants::of(principal).read);
         let (consumers, now) = (self.reader.consumers(), out.out().now());
-        let has_claims = !party.claims.is_empty();
         let may_command = principal.is_none_or(|principal| !ActivityGrants::of(principal).command.is_empty());
         let roster_grants = || principal.map(|principal| ActivityGrants::of(principal).roster());
         match (Requester { shared: &self.shared, consumers, party, conn, now, grants, may_command }).read(text) {
@@ -247,10 +243,6 @@ impl Relay {
                 self.reader.push_frame(out.outbox(), conn, &pong);
             }
             FrameRequest::Subscribe(spec) => {
-                // A subscriber without a claim is taken for a consumer, which must answer pings.
-                if !has_claims {
-                    out.outbox().tolerate_silence(conn, false);
-                }
                 self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
                 self.subscribe(out.outbox(), conn, spec);

@@ -52,7 +52,6 @@ use rusqlite::{Connection, params};
 use super::StoreError;
 use super::directory::{self, DataDirectory};
 pub(super) use backup::{mark_copy, open_original};
-pub(super) use schema::NEWEST_SCHEMA;
 pub(crate) use by_arrival::ScannedEvent;
 pub(crate) use by_position::ScannedPlace;
 pub(crate) use by_recency::OldestSearch;
@@ -69,6 +68,7 @@ pub(crate) use rows::{
     ArrivalBounds, EventPlace, HistoryError, HistoryResult, IncomingEvent, NO_PLACEMENT, PlaceKey, PlaceOrder,
     Placement, ProcessRow, RemovalCause, RemovedAmount, StoredSession,
 };
+pub(super) use schema::NEWEST_SCHEMA;
 use scrub::ScrubStage;
 use segments::SegmentTable;
 

@@ -84,7 +84,12 @@ impl<S: Service> ServiceHost<S> {
             Some(Silence::Ping(next) | Silence::Until(next)) => {
                 conn.set_deadline(next);
                 conn.schedule_upload_check();
-                if is_read && matches!(&conn.protocol, ProtocolState::WebSocket(protocol) if protocol.is_silent()) {
+                let ProtocolState::WebSocket(protocol) = &conn.protocol else { return };
+                let (is_probed, is_silent) = (protocol.is_probed(), protocol.is_silent());
+                if !is_probed && std::mem::take(&mut conn.flags.has_probe_timeout) {
+                    conn.socket.set_stall_timeout(Some(PEER_SILENCE_MAX));
+                }
+                if is_read && is_silent {
                     conn.raise_alarm();
                 }
             }
