@@ -9,8 +9,10 @@ processes, and the medians are printed as Markdown. CPU times are the relay's.
 
 import argparse
 import json
+import os
 import selectors
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -157,6 +159,9 @@ class ReplayBench:
                     publish(connection, fleet.events(), count - 1)
                 publish(connection, fleet.endless_session("removed"), 1 if expires else count)
                 wait_until_idle(relay)
+                # After a crash, the first POST would also wait for the recovery of the write-ahead log.
+                os.kill(relay.pid, signal.SIGTERM)
+                os.waitid(os.P_PID, relay.pid, os.WEXITED | os.WNOWAIT)
             age = f"--history-age={'2s' if expires else '1d'}"
             with self.relay(Path(data), age) as relay, connect(relay) as connection, ThreadPoolExecutor() as pool:
                 events, longest, begun = fleet.endless_session("other"), 0.0, time.perf_counter()
