@@ -274,4 +274,6 @@ add(first_message, {}, 2, differs=("error-codes", lambda seen: seen[1] == {"clos
 add(first_message, b"x", 1, 2, differs=("error-codes", lambda seen: seen == [{"close": 1003}]))
 add(get, "PUT", "/events", differs=("error-codes", lambda seen: seen["status"] == 405))
 add(upgrade, {"sec-websocket-version": "8"}, differs=("websocket-version", lambda seen: seen[0] == 426))
-add(upgrade, {"origin": "https://other.example", "cookie": "a=b"}, differs=("proxy-token", lambda seen: seen[0] == 403))
+add(upgrade, {"origin": "https://other.example", "cookie": "a=b"})
+add(upgrade, {"origin": "https://other.example", "cookie": "a=b", "user-agent": "Mozilla/5.0"},
+    differs=("proxy-token", lambda seen: seen[0] == 403))
