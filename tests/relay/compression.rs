@@ -518,6 +518,5 @@ fn memory_does_not_grow_with_the_number_of_gzip_streams_that_have_ended() {
             open.pop_front();
         }
     }
-    // The program and 32 compressors need about half of this.
     assert!(relay.resident_most_kib() < 80 << 10, "{} KiB", relay.resident_most_kib());
 }

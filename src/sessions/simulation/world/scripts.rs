@@ -46,6 +46,15 @@ impl FleetScript {
         self.wait(6);
     }
 
+    /// Cuts the connection of the worker `name` `cuts` times. Each time, it opens a new stream two seconds later.
+    fn reconnect_without_resume(&mut self, name: &str, mut worker: Listener, cuts: u32) {
+        for _ in 0..cuts {
+            let _unseen = self.0.machine.disconnect(worker.at);
+            self.wait(2);
+            worker = self.join(name);
+        }
+    }
+
     fn wait(&mut self, seconds: u64) {
         self.0.clock += seconds * 1000;
         self.0.catch_up();
@@ -223,11 +232,7 @@ fn no_other_worker_gets_a_running_task_after_reconnects_without_resume() {
             fleet.submit(0..tasks, max_attempts);
             fleet.expect(&mut worker, 0..tasks, 1);
             let mut idle = fleet.join("idle");
-            for _ in 0..cuts {
-                let _unseen = fleet.0.machine.disconnect(worker.at);
-                fleet.wait(2);
-                worker = fleet.join("worker");
-            }
+            fleet.reconnect_without_resume("worker", worker, cuts);
             for _ in 0..4 {
                 fleet.wait(200);
                 fleet.post("task.progress", 0..tasks, report);
@@ -251,11 +256,7 @@ fn tasks_that_wait_in_a_worker_stay_there_after_reconnects_without_resume() {
         fleet.post("task.progress", 0..1, &report);
         fleet.expect(&mut worker, 0..4, 1);
         let mut idle = fleet.join("idle");
-        for _ in 0..cuts {
-            let _unseen = fleet.0.machine.disconnect(worker.at);
-            fleet.wait(2);
-            worker = fleet.join("worker");
-        }
+        fleet.reconnect_without_resume("worker", worker, cuts);
         for _ in 0..4 {
             fleet.wait(200);
             fleet.post("task.progress", 0..1, &report);
