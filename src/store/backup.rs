@@ -34,7 +34,8 @@ pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn
     // The lock keeps relays and other backups out of the target.
     let _lock = DataDirectory::create_and_lock(target, LOCK)?;
     check_unused(target)?;
-    write_partial_copies(&names, source, target).map_err(|error| format!("{error}; no backup was made"))?;
+    write_partial_copies(&names, source, target, directory::create_own)
+        .map_err(|error| format!("{error}; no backup was made"))?;
     let finished = put_in_place(&names, target)
         .map_err(|error| format!("cannot finish the backup in {}: {error}; do not use this backup", target.display()));
     Ok(finished?)
@@ -57,7 +58,8 @@ pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<
         check_restorable(&database, name)
             .map_err(|error| format!("cannot use {}: {error}; nothing was restored", database.display()))?;
     }
-    write_partial_copies(&names, source, target).map_err(|error| format!("{error}; nothing was restored"))?;
+    write_partial_copies(&names, source, target, directory::create_new)
+        .map_err(|error| format!("{error}; nothing was restored"))?;
     let finished = put_in_place(&names, target).map_err(|error| {
         format!("cannot finish the restore in {}: {error}; repeat it before you start the relay", target.display())
     });
@@ -105,13 +107,16 @@ fn partial(target: &Path, name: &str) -> PathBuf {
     target.join(format!("{name}.partial"))
 }
 
+/// Creates the file for a copy. It decides who owns the copy.
+type CreateFile = fn(&Path) -> std::io::Result<File>;
+
 /// Copies every database to a temporary name in `target`, or none of them.
-fn write_partial_copies(names: &[&str], source: &Path, target: &Path) -> Result<(), String> {
+fn write_partial_copies(names: &[&str], source: &Path, target: &Path, create: CreateFile) -> Result<(), String> {
     let remove_all = || names.iter().for_each(|name| drop(fs::remove_file(partial(target, name))));
     remove_all();
     names.iter().try_for_each(|name| {
         let database = source.join(name);
-        vacuum_into(&database, &partial(target, name)).map_err(|error| {
+        vacuum_into(&database, &partial(target, name), create).map_err(|error| {
             remove_all();
             format!("cannot copy {} to {}: {error}", database.display(), target.display())
         })
@@ -145,12 +150,12 @@ fn check_unused(target: &Path) -> Result<(), String> {
     }
 }
 
-fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
+fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), Box<dyn Error>> {
     // SQLite would read a relative path that starts with `file:` as a URI.
     let (database, copy) = (path::absolute(database)?, path::absolute(copy)?);
     let connection = open_original(&database)?;
     // SQLite accepts an empty file and keeps its mode.
-    let file = directory::create_new(&copy)?;
+    let file = create(&copy)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
     // Otherwise the copy has stale rows in the unused space of its pages, which an erasure cannot reach.
     connection.pragma_update(None, "secure_delete", true)?;

@@ -32,9 +32,14 @@ pub(super) fn create_private(path: &Path) -> Result<(), StoreError> {
     }
 }
 
+/// Creates a file that only this process's user can read. Fails if it exists.
+pub(super) fn create_own(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
 /// Creates a file like [`create_private`], but fails if it exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let file = create_own(path)?;
     let directory = fs::metadata(path.with_file_name("."))?;
     if file.metadata()?.uid() == 0 && directory.uid() != 0 {
         // Root may lack CAP_CHOWN in a container. The file is still usable by this process.
