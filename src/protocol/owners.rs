@@ -59,6 +59,16 @@ impl Owners {
         // The remainder is below CORES_MAX, so it fits.
         CoreId(u16::try_from(hasher.finish() % self.cores as u64).unwrap_or(0))
     }
+
+    /// Groups names by their owners, and leaves out the cores that own none.
+    pub(crate) fn group<N: AsRef<str>>(&self, names: impl IntoIterator<Item = N>) -> Vec<(CoreId, Vec<N>)> {
+        let mut groups: Vec<_> = self.every_core().map(|core| (core, Vec::new())).collect();
+        for name in names {
+            groups[usize::from(self.owner_of(name.as_ref()).0)].1.push(name);
+        }
+        groups.retain(|(_, names)| !names.is_empty());
+        groups
+    }
 }
 
 /// A set of cores.

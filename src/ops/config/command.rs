@@ -132,7 +132,8 @@ fn backup() -> Command {
         .arg(directory.help("Directory for the copy. It is created if needed and must not contain a database"))
         .after_help(
             "Copies history.db, delivery.db and accounts.db. The copy is a complete data directory: pass it as \
-             --data-dir to inspect it, or to `aep-relay restore`. Accounts in PostgreSQL are not included. Exit status: 0 on success, \
+             --data-dir to inspect it, or to `aep-relay restore`. Accounts in PostgreSQL are not included. \
+             Exit status: 0 on success, \
              1 on failure.\n\n\
              Example:\n  aep-relay backup /var/backups/aep-relay/$(date +%F) --data-dir /var/lib/aep-relay",
         )

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use crate::engine::service::{ConnId, CoreId};
+use crate::engine::service::ConnId;
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::by_conn::ByConn;
 
@@ -200,13 +200,10 @@ fn withdraw(
     sessions: impl Iterator<Item = impl AsRef<str>>,
     sent: &mut RelayMailQueue,
 ) -> usize {
-    let mut by_owner: Vec<Vec<Box<str>>> = vec![Vec::new(); shared.owners.cores()];
-    for session in sessions {
-        let session = session.as_ref();
-        by_owner[usize::from(shared.owners.owner_of(session.as_bytes()).0)].push(Box::from(session));
-    }
-    let count = by_owner.iter().map(Vec::len).sum();
-    let ended = (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty());
-    sent.extend(ended.map(|(to, sessions)| (to, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }))));
+    let groups = shared.owners.group(sessions.map(|session| Box::<str>::from(session.as_ref())));
+    let count = groups.iter().map(|(_, sessions)| sessions.len()).sum();
+    sent.extend(
+        groups.into_iter().map(|(to, sessions)| (to, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }))),
+    );
     count
 }

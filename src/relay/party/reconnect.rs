@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::engine::service::{ConnId, CoreId, Outbox};
+use crate::engine::service::{ConnId, Outbox};
 use crate::protocol::moment::milliseconds;
 use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
@@ -60,11 +60,7 @@ impl Relay {
         }
         let claimant = Claimant { at: (self.core, conn), control: hello.control.clone() };
         let request = if restored { OwnerInput::RestoreClaims } else { OwnerInput::ResumeClaims };
-        let mut by_owner: Vec<Vec<Arc<str>>> = vec![Vec::new(); self.shared.owners.cores()];
-        for session in sessions {
-            by_owner[usize::from(self.shared.owners.owner_of(session.as_bytes()).0)].push(session);
-        }
-        for (owner, sessions) in (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty()) {
+        for (owner, sessions) in self.shared.owners.group(sessions) {
             let input = request(Box::new(claimant.clone()), sessions);
             self.sent.push_back((owner, RelayMail::Owner(input)));
         }
