@@ -16,7 +16,7 @@ pub(super) enum ProcessLimit {
     Descriptors,
     /// An upload was rejected for lack of memory.
     Receiving,
-    /// The consumer with the largest backlog was disconnected.
+    /// A slow consumer was disconnected to free its backlog or its socket buffer.
     Backlog,
 }
 

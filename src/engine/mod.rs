@@ -36,6 +36,7 @@
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
 //! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
+//! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_scan.rs`, `connections/flush/rationed.rs` |
 //! | Handling a new subscription before a publish request that arrives with it | `connections/opening.rs` |
 //! | Compression and the write delay | `compression.rs`, `connections/flush/compressed.rs`, `connections/delay.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |

@@ -321,6 +321,11 @@ impl Process {
         self.backlog_bytes.load(Ordering::Relaxed) > self.limits.backlog_bytes_max
     }
 
+    /// Returns the part of the backlog limit that no backlog uses.
+    pub(super) fn unused_backlog_bytes(&self) -> usize {
+        self.limits.backlog_bytes_max.saturating_sub(self.backlog_bytes.load(Ordering::Relaxed))
+    }
+
     /// Publishes the size of a core's largest backlog, and returns whether it is the largest in the process. If another
     /// core has a larger one, wakes that core.
     pub(super) fn has_largest_backlog(&self, core: CoreId, bytes: usize) -> bool {

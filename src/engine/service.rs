@@ -657,6 +657,11 @@ pub trait Outbox {
     /// Queues framed bytes even if the queue is full. Use this only for small messages, such as replies, or for data
     /// whose size is limited elsewhere.
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed;
+    /// Queues framed bytes like [`Outbox::push`], but ahead of a long queue. Messages that are queued this way keep
+    /// their order, and their mark is no offset in any stream.
+    fn push_ahead(&mut self, conn: ConnId, bytes: &[u8]) -> Pushed {
+        self.push(conn, bytes, 0)
+    }
     /// Returns the bytes that have not been written to the socket, including headers, pongs and heartbeats.
     fn queued_bytes(&self, conn: ConnId) -> usize;
     /// Calls `visit` for each queue entry that has not been written to the socket, oldest first.

@@ -3,6 +3,7 @@
 //! A socket is registered once, edge-triggered and for both directions. To pause input, a core stops reading and
 //! remembers the readiness.
 
+mod kernel_memory;
 pub(super) mod proxy;
 #[cfg_attr(not(target_os = "linux"), path = "socket/no_ring.rs")]
 pub(super) mod ring;
@@ -10,7 +11,7 @@ pub(super) mod tls;
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,6 +90,23 @@ impl Socket {
         if self.tls.is_some() {
             let _best_effort = self.write_unsent();
         }
+    }
+
+    /// Ends the connection like [`Self::close`], but keeps the descriptor, so that its memory can still be measured.
+    pub(super) fn shut_down(&mut self) {
+        let _best_effort = self.write_unsent();
+        self.tls = None;
+        let _already_closed = self.stream.shutdown(Shutdown::Both);
+    }
+
+    /// Makes closing the socket reset the connection, which frees its unsent output at once.
+    pub(super) fn reset_on_close(&self) {
+        let _already_closed = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
+    }
+
+    /// Returns the kernel memory that the socket's unsent and unacknowledged output holds, in bytes.
+    pub(super) fn kernel_bytes(&self) -> u32 {
+        kernel_memory::output_bytes(self.stream.as_fd())
     }
 
     pub(super) fn descriptor(&self) -> RawFd {

@@ -23,6 +23,9 @@ use crate::engine::write_queue::backlog::{Backlog, QueuedPiece};
 /// The capacity that `more` keeps when the queue empties, so that consumers of a few lanes do not allocate.
 const SLICES_KEPT: usize = 8;
 
+/// The mark of the messages that may overtake others. No stream reaches this offset.
+pub(super) const PRIORITY_MARK: u64 = u64::MAX;
+
 #[derive(Debug, Default)]
 pub(super) struct WriteQueue {
     bytes: usize,
@@ -108,6 +111,29 @@ impl WriteQueue {
             self.more.push_back(slice);
         }
         true
+    }
+
+    /// Inserts a message after the front piece, which may be partly sent, and after all pieces with [`PRIORITY_MARK`].
+    /// The queue must have a piece, and no unsent HTTP head.
+    pub(super) fn insert_ahead(&mut self, blocks: &mut Blocks, message: &[u8]) {
+        let (mut pieces, mut after) = (0, 0);
+        self.unsent(&mut |piece| {
+            after = if piece.mark == PRIORITY_MARK { pieces } else { after };
+            pieces += 1;
+        });
+        let in_backlog = pieces - self.slices().count();
+        if let Some(backlog) = self.backlog.as_mut().filter(|_| after < in_backlog) {
+            backlog.insert_after(after, message, PRIORITY_MARK);
+            self.bytes += message.len();
+        } else {
+            let run = blocks.write_private(message);
+            let slice = blocks.hold(run, PRIORITY_MARK);
+            debug_assert!(slice.is_some(), "a run cannot be stale in the iteration that wrote it");
+            if let Some(slice) = slice {
+                self.more.insert(after - in_backlog, slice);
+                self.bytes += message.len();
+            }
+        }
     }
 
     /// Queues an HTTP head and any content in the same run. Bytes that are already queued count as part of the head.
@@ -452,6 +478,7 @@ mod tests {
     enum Step {
         Push { lane: u8, len: u8 },
         PushLong,
+        InsertAhead(u8),
         Advance(usize),
         Detach(usize),
         Cut,
@@ -462,6 +489,7 @@ mod tests {
         prop_oneof![
             4 => (0..3_u8, any::<u8>()).prop_map(|(lane, len)| Step::Push { lane, len }),
             1 => Just(Step::PushLong),
+            2 => any::<u8>().prop_map(Step::InsertAhead),
             3 => (0..600_usize).prop_map(Step::Advance),
             1 => (0..300_000_usize).prop_map(Step::Advance),
             1 => (0..3_usize).prop_map(Step::Detach),
@@ -479,6 +507,8 @@ mod tests {
             // The bytes at the front of the model that belong to a partly sent message.
             let mut begun = 0;
             let mut mark = 0;
+            // Where the last inserted message ends in the model.
+            let mut inserted_end = 0_usize;
             for step in steps {
                 match step {
                     Step::Push { lane, len } => {
@@ -492,6 +522,15 @@ mod tests {
                         push(&mut queue, &mut blocks, 0, &long, mark);
                         model.extend(long);
                     }
+                    Step::InsertAhead(_) if model.is_empty() => {}
+                    Step::InsertAhead(len) => {
+                        mark += 1;
+                        let at = inserted_end.max(queue.first_part(&blocks).len());
+                        let inserted = message(len, mark as u8);
+                        queue.insert_ahead(&mut blocks, &inserted);
+                        inserted_end = at + inserted.len();
+                        model.splice(at..at, inserted);
+                    }
                     Step::Advance(taken) => {
                         let taken = taken.min(model.len());
                         queue.advance(&mut blocks, taken);
@@ -501,6 +540,7 @@ mod tests {
                         }
                         begun = boundary - taken;
                         model.drain(..taken);
+                        inserted_end = inserted_end.saturating_sub(taken);
                     }
                     Step::Detach(keep) => {
                         let age = blocks.age_to_free(keep * BLOCK_BYTES);
@@ -509,6 +549,7 @@ mod tests {
                     Step::Cut => {
                         queue.cut(&mut blocks, message_len);
                         model.truncate(begun);
+                        inserted_end = inserted_end.min(begun);
                     }
                     Step::EndTurn => blocks.end_turn(),
                 }
@@ -520,7 +561,8 @@ mod tests {
             }
             queue.clear(&mut blocks);
             blocks.end_turn();
-            prop_assert!(blocks.bytes_in_use() <= 3 * BLOCK_BYTES);
+            // Each of the three lanes keeps its open block, and so do private messages.
+            prop_assert!(blocks.bytes_in_use() <= 4 * BLOCK_BYTES);
         }
     }
 }

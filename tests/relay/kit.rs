@@ -43,6 +43,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_handed_over_total", "connections by core tell what matters of it"),
     ("aep_relay_delivery_block_bytes", "is delivery-bytes among the limits"),
     ("aep_relay_backlog_bytes", "is backlog-bytes among the limits"),
+    ("aep_relay_socket_bytes", "it matters only when explaining a container's memory"),
     ("aep_relay_receiving_bytes", "is receive-bytes among the limits"),
     ("aep_relay_remembered_bytes", "is subscription-bytes among the limits"),
     ("aep_relay_replay_bytes", "is buffer-bytes among the limits"),

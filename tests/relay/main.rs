@@ -53,6 +53,8 @@ mod restored_claims;
 mod resume;
 mod scale;
 mod slow_consumers;
+#[cfg(target_os = "linux")]
+mod socket_memory;
 #[cfg(feature = "client")]
 mod sockets;
 mod sse;

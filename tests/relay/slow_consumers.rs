@@ -52,8 +52,13 @@ fn drain_stream(stream: &mut Sse, sent: &[String]) -> usize {
 /// position of the last one, then code 1013. Answers how many of `sent` have passed, and the positions.
 #[track_caller]
 fn drain_socket(ws: &mut Ws, sent: &[String], session: &str) -> (usize, Value) {
-    let mut passed = 0;
-    let mut last = 0;
+    drain_socket_after(ws, sent, 0, session)
+}
+
+/// Continues like [`drain_socket`] after the first `passed` events have been read.
+#[track_caller]
+fn drain_socket_after(ws: &mut Ws, sent: &[String], mut passed: usize, session: &str) -> (usize, Value) {
+    let mut last = passed;
     let closing = loop {
         let message = ws.message();
         if sent.get(passed) == Some(&message) {
@@ -515,4 +520,73 @@ fn memory_is_flat_once_the_replay_buffer_is_full() {
     let slack = resident[0] / 10 + 2048;
     assert!(resident[2] < resident[1] + slack && resident[1] < resident[0] + slack, "KiB: {resident:?}");
     assert_eq!(relay.metric("dropped", ""), 0);
+}
+
+/// Connects an agent that claims the session `mine`, subscribes to `busy` with `members`, and does not read.
+fn lagging_agent(relay: &Relay, members: &str) -> Ws {
+    let mut agent = Ws::narrow(relay, "emitter", "lagging", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    agent.text(event("mine", 0).build());
+    agent.subscribe("s", &format!(r#""filter":{{"session":"busy"}}{members}"#));
+    agent
+}
+
+fn send_command(sender: &mut Ws, id: &str) -> String {
+    let sent = command("control.cancel", "mine").id(id).build();
+    sender.text(&sent);
+    sender.sync();
+    sent
+}
+
+#[test]
+fn commands_overtake_the_events_queued_for_a_lagging_agent_and_keep_their_order() {
+    // The smallest delivery memory moves the queued events to the agent's backlog.
+    for (delivery_bytes, members) in [(64 << 20, ""), (64 << 20, r#","cursor":"now""#), (BODY + 64 * KIB, "")] {
+        let relay = Relay::start(|options| {
+            options.token("secret").env("AEP_MAX_BODY", BODY).env("AEP_QUEUE_BYTES", 16 << 20);
+            options.env("AEP_DELIVERY_BYTES", delivery_bytes);
+        });
+        let mut agent = lagging_agent(&relay, members);
+        let mut sender = Ws::hello(&relay, "consumer", "page");
+        let events = series("busy", 1..=6000, "debug");
+        let mut commands = Vec::new();
+        for (index, part) in events.chunks(2000).enumerate() {
+            publish_all(&relay, part);
+            commands.push(send_command(&mut sender, &format!("c{index}")));
+        }
+
+        let messages =
+            std::iter::repeat_with(|| agent.message()).filter(|text| !text.starts_with(r#"{"type":"cursor""#));
+        let received: Vec<String> = messages.take(events.len() + commands.len()).collect();
+        let last = received.iter().position(|message| message == &commands[2]).unwrap();
+        assert!(last < 600, "{last} events of 1 KiB came before the last command");
+        let (got_commands, got_events): (Vec<_>, Vec<_>) =
+            received.into_iter().partition(|text| commands.contains(text));
+        assert_eq!(got_commands, commands);
+        assert!(got_events == events, "the events are complete and in order");
+    }
+}
+
+#[test]
+fn closing_reports_the_last_event_sent_although_a_command_overtook_others() {
+    let relay = Relay::start(|options| {
+        options.token("secret").env("AEP_MAX_BODY", BODY).env("AEP_QUEUE_BYTES", 2 << 20);
+    });
+    let mut agent = lagging_agent(&relay, "");
+    // A second subscription gives the agent its own position log.
+    agent.subscribe("other", r#""filter":{"session":"other"}"#);
+    let events = series("busy", 1..=5000, "warning");
+    publish_all(&relay, &events[..1500]);
+    let sent = send_command(&mut Ws::hello(&relay, "consumer", "page"), "c");
+    let mut passed = 0;
+    while agent.message() != sent {
+        passed += 1;
+    }
+    assert!(passed < 600, "{passed} events came before the command");
+    // The agent has a second to read its `closing` message, so publishing stops as soon as it is disconnected.
+    for batch in events[1500..].chunks(50).take_while(|_| relay.metric("slow_consumers", "") == 0) {
+        relay.publish(batch);
+    }
+    // This checks the reported position against the last event received.
+    let (last, _) = drain_socket_after(&mut agent, &events, passed, "busy");
+    assert!(last < 1500, "the relay discarded events that the command had overtaken");
 }

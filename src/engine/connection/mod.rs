@@ -10,6 +10,7 @@ pub(super) mod event_stream;
 pub(super) mod http;
 pub(super) mod leftover;
 pub(super) mod membership;
+pub(super) mod socket_use;
 pub(super) mod timers;
 pub(super) mod upload;
 pub(super) mod websocket;
@@ -21,6 +22,7 @@ use crate::engine::connection::event_stream::EventStream;
 use crate::engine::connection::http::Http;
 use crate::engine::connection::leftover::Leftover;
 use crate::engine::connection::membership::Membership;
+use crate::engine::connection::socket_use::SocketUse;
 use crate::engine::connection::timers::Timers;
 use crate::engine::connection::upload::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
@@ -56,6 +58,7 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) next_event_write: Deadline,
     /// The queued bytes that the write delay has held back since the last write.
     pub(in crate::engine) delayed_bytes: u32,
+    pub(in crate::engine) socket_use: SocketUse,
 }
 
 /// The protocol that a connection currently speaks, with its state.
@@ -100,6 +103,8 @@ pub(in crate::engine) struct Flags {
     pub(in crate::engine) has_probe_timeout: bool,
     /// The write delay applies to its events.
     pub(in crate::engine) delays: bool,
+    /// `writable` was cleared because the socket holds its share of kernel memory, so no readiness event may follow.
+    pub(in crate::engine) awaits_socket_budget: bool,
 }
 
 impl Connection {
@@ -120,6 +125,7 @@ impl Connection {
             compression: None,
             next_event_write: Deadline(0),
             delayed_bytes: 0,
+            socket_use: SocketUse::default(),
         }
     }
 

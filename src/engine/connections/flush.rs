@@ -10,6 +10,7 @@
 
 pub(in crate::engine) mod batch;
 mod compressed;
+mod rationed;
 
 use std::io;
 use std::time::Duration;
@@ -53,7 +54,9 @@ impl Connections {
             && flush.calls > CALLS_MAX / 2
             && let Some(id) = self.lists.next_compressing()
         {
-            if let Some(mut conn) = self.find(id, resources) {
+            if !self.write_rationed(id, resources, &mut flush)
+                && let Some(mut conn) = self.find(id, resources)
+            {
                 flush.write_compressed(&mut conn, None);
             }
         }
@@ -61,6 +64,7 @@ impl Connections {
         let mut nth = 0;
         while nth < answers + consumers && flush.has_budget() {
             let next = if nth < answers { self.lists.next_answer() } else { self.lists.next_consumer() };
+            let next = next.filter(|&id| !self.write_rationed(id, resources, &mut flush));
             if let Some(mut conn) = next.and_then(|id| self.find(id, resources)) {
                 if conn.compression.is_some() {
                     flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| nth >= answers));
@@ -202,6 +206,15 @@ impl ConnectionMut<'_> {
         }
     }
 
+    /// Counts one write call of which the socket took `sent` bytes, and continues whatever waited for it.
+    #[inline(always)]
+    fn after_single_write(&mut self, sent: usize) {
+        self.resources.metrics.writes.increment();
+        self.resources.metrics.bytes_out.add(sent as u64);
+        self.resources.log.note_written(self.id, sent);
+        self.after_write(sent);
+    }
+
     /// Continues whatever waited for a write, after the socket has taken `sent` bytes.
     #[inline(always)]
     fn after_write(&mut self, sent: usize) {
@@ -215,6 +228,7 @@ impl ConnectionMut<'_> {
         let conn = &mut *self.conn;
         conn.delayed_bytes = 0;
         if sent > 0 {
+            self.resources.socket_budget.add(&mut conn.socket_use, sent);
             conn.progress_at = self.resources.clock.now();
             if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
                 protocol.on_sent(sent);

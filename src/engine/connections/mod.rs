@@ -20,6 +20,8 @@ mod push;
 mod receiving;
 pub(super) mod resources;
 pub(super) mod responses;
+pub(super) mod socket_budget;
+mod socket_scan;
 
 use std::ops::{Deref, DerefMut};
 
@@ -32,6 +34,7 @@ use crate::engine::connections::delay::HeldWrites;
 use crate::engine::connections::latency::FlushLatency;
 use crate::engine::connections::lists::WorkLists;
 use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
+use crate::engine::connections::socket_scan::SocketScan;
 use crate::engine::service::ConnId;
 use crate::engine::write_queue::WriteQueue;
 
@@ -41,6 +44,7 @@ pub(in crate::engine) struct Connections {
     lists: WorkLists,
     held: HeldWrites,
     latency: FlushLatency,
+    scan: SocketScan,
     /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
 }
@@ -57,7 +61,7 @@ pub(in crate::engine) struct ConnectionMut<'a> {
 impl Connections {
     pub(in crate::engine) fn new() -> Self {
         let (lists, held, latency) = (WorkLists::default(), HeldWrites::default(), FlushLatency::default());
-        Self { all: Slab::new(), lists, held, latency, lagging_at: None }
+        Self { all: Slab::new(), lists, held, latency, scan: SocketScan::default(), lagging_at: None }
     }
 
     pub(in crate::engine) fn insert(&mut self, conn: Connection, resources: &mut CoreResources) -> ConnId {
@@ -65,7 +69,8 @@ impl Connections {
         self.all.insert(conn)
     }
 
-    /// Removes a connection, releases its queued blocks and subtracts it from all counts.
+    /// Removes a connection, releases its queued blocks and subtracts it from all counts. The caller must pass it to
+    /// [`Connections::retire_socket`].
     pub(in crate::engine) fn remove(&mut self, id: ConnId, resources: &mut CoreResources) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
         resources.opening.unread -= usize::from(!conn.flags.known);

@@ -194,8 +194,7 @@ impl<M: Mail> Outbox for Context<M> {
             }
         });
         // The kernel would also apply the timeout to a live peer that has left the socket full.
-        if conn.flags.writable {
-            conn.flags.has_probe_timeout = true;
+        if conn.flags.writable && !std::mem::replace(&mut conn.flags.has_probe_timeout, true) {
             conn.socket.set_stall_timeout(Some(PROBE_ACK_TIME));
         }
         let due = now.after(PROBE_TIME).min(conn.timers.deadline());
@@ -248,6 +247,10 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn push_text(&mut self, conn: ConnId, text: &[u8], mark: u64) -> Pushed {
         self.connections.push_private(&mut self.resources, conn, framed(text), Some(Room::Whole), mark)
+    }
+
+    fn push_ahead(&mut self, conn: ConnId, bytes: &[u8]) -> Pushed {
+        self.connections.push_ahead(&mut self.resources, conn, bytes)
     }
 
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {

@@ -77,9 +77,25 @@ impl Output {
     #[inline]
     pub(super) fn write(&mut self, socket: &mut Socket, queue: &mut WriteQueue) -> io::Result<(usize, usize)> {
         if socket.tls().is_some() {
-            return self.tls.write(socket, queue, &mut self.blocks);
+            return self.tls.write(socket, queue, &mut self.blocks, usize::MAX);
         }
         let (taken, offered) = self.write_plain(socket, queue)?;
+        queue.advance(&mut self.blocks, taken);
+        Ok((taken, offered))
+    }
+
+    /// Makes one write call like [`Output::write`], with at most `bytes_max` bytes from the queue.
+    pub(super) fn write_at_most(
+        &mut self,
+        socket: &mut Socket,
+        queue: &mut WriteQueue,
+        bytes_max: usize,
+    ) -> io::Result<(usize, usize)> {
+        if socket.tls().is_some() {
+            return self.tls.write(socket, queue, &mut self.blocks, bytes_max);
+        }
+        let bytes = queue.contiguous(&self.blocks, bytes_max.min(SCRATCH_BYTES_KEPT), &mut self.gathered);
+        let (taken, offered) = (socket.write(bytes)?, bytes.len());
         queue.advance(&mut self.blocks, taken);
         Ok((taken, offered))
     }

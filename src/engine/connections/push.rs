@@ -6,7 +6,11 @@ use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::Connections;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::service::{ConnId, Pushed, Run};
+use crate::engine::write_queue::PRIORITY_MARK;
 use crate::limits::{Limits, Room};
+
+/// The queued bytes above which a priority message overtakes them. They take a second on a link of 1 Mbit/s.
+const OVERTAKEN_BYTES_MIN: usize = 128 << 10;
 
 impl Connections {
     /// Queues a run. If `room` is `None`, the queue's limit does not apply.
@@ -63,6 +67,25 @@ impl Connections {
                 self.push(resources, id, run, None, mark)
             }
         }
+    }
+
+    /// Queues a message that overtakes a long queue, but no earlier message that was queued this way.
+    pub(super) fn push_ahead(&mut self, resources: &mut CoreResources, id: ConnId, message: &[u8]) -> Pushed {
+        let overtakes = |conn: &&mut Connection| {
+            conn.takes_pushes()
+                && conn.queue.bytes() - conn.queue.encrypted() > OVERTAKEN_BYTES_MIN
+                && conn.queue.head_left() == 0
+                && !is_full(conn, message.len(), Some(Room::Whole), &resources.limits)
+        };
+        let Some(conn) = self.all.get_mut(id).filter(overtakes) else {
+            let write = |out: &mut Vec<u8>| out.extend_from_slice(message);
+            return self.push_private(resources, id, (message.len(), write), Some(Room::Whole), PRIORITY_MARK);
+        };
+        let backlog_before = conn.queue.backlog_bytes();
+        conn.queue.insert_ahead(resources.output.blocks(), message);
+        resources.count_backlog(conn, backlog_before);
+        self.lists.schedule_flush(id, conn);
+        Pushed::Queued
     }
 
     /// Returns why a connection accepts no pushes.

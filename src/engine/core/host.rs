@@ -193,12 +193,13 @@ impl<S: Service> ServiceHost<S> {
             }
             resources.metrics.endings.increment(ending);
             resources.log.end(resources.core, id, &conn, ending, &who);
-            if conn.flags.counted {
-                self.closing.push(conn.socket, resources);
-            } else {
-                conn.socket.close();
+            let flags = conn.flags;
+            match self.context.connections.retire_socket(conn, resources) {
+                Some(socket) if flags.counted => self.closing.push(socket, resources),
+                Some(socket) => socket.close(),
+                None => {}
             }
-            if conn.flags.known {
+            if flags.known {
                 self.call(|service, context| service.on_gone(context, id, ending));
             }
         }
@@ -232,16 +233,31 @@ impl<S: Service> ServiceHost<S> {
             let Some((id, _)) = largest.filter(|_| resources.process.has_largest_backlog(resources.core, bytes)) else {
                 return;
             };
-            resources.process.limit_warnings.note(ProcessLimit::Backlog, resources.clock.now());
-            self.call(|service, context| service.on_overflow(context, id));
-            // If the service did not disconnect the consumer, it gets no closing message.
-            self.context.cut(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
+            self.cut_for_memory(id);
             if let Some(mut conn) = self.find(id).filter(|conn| conn.queue.backlog_bytes() == bytes) {
                 // The backlog is one partly sent message, which only ending the connection can free.
                 conn.end(Ending::SlowConsumer);
                 self.remove_ended();
             }
         }
+    }
+
+    /// Measures the sockets' kernel memory, and ends the stalled connections that hold too much of it.
+    pub(super) fn reset_stalled_sockets(&mut self) {
+        for id in self.context.connections.scan_sockets(&mut self.context.resources) {
+            self.cut_for_memory(id);
+            if let Some(mut conn) = self.find(id) {
+                conn.end(Ending::SlowConsumer);
+            }
+        }
+    }
+
+    /// Disconnects a slow consumer because all of them together hold too much memory.
+    fn cut_for_memory(&mut self, id: ConnId) {
+        self.context.resources.process.limit_warnings.note(ProcessLimit::Backlog, self.now());
+        self.call(|service, context| service.on_overflow(context, id));
+        // If the service did not disconnect the consumer, it gets no closing message.
+        self.context.cut(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
     }
 
     // ── messages and work ──

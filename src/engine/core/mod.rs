@@ -31,6 +31,7 @@ use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::outbox::{self, Context};
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::resources::{CoreResources, NextWakeup};
+use crate::engine::connections::socket_budget::SocketBudget;
 use crate::engine::core::accept::{AcceptState, SocketHandover};
 use crate::engine::core::drain::{Drain, Outcome};
 use crate::engine::core::expiry::Expiry;
@@ -101,6 +102,7 @@ impl<S: Service> Core<S> {
             clock,
             core,
             limits: Arc::new(process.limits.clone()),
+            socket_budget: SocketBudget::new(&process),
             process,
             metrics,
             feature_metrics,
@@ -169,6 +171,7 @@ impl<S: Service> Core<S> {
         self.expiry.fire_postponed(&mut self.host);
         self.host.notify_drained();
         self.host.cut_backlogs();
+        self.host.reset_stalled_sockets();
         let Context { connections, resources, .. } = self.host.context_mut();
         connections.reclaim_blocks(resources);
         connections.count_lagging(resources);

@@ -1,4 +1,4 @@
-//! Sends to many sockets with one io_uring submission. This is the project's only `unsafe` code.
+//! Sends to many sockets with one io_uring submission.
 //!
 //! # Safety argument
 //!

@@ -72,6 +72,25 @@ impl Backlog {
         self.spans.push_back(BacklogSpan { bytes, start: 0, pieces });
     }
 
+    /// Inserts a copy of a piece after the piece at `index`.
+    pub(super) fn insert_after(&mut self, mut index: usize, bytes: &[u8], mark: u64) {
+        let mut at = 0;
+        while let Some(span) = self.spans.get(at).filter(|span| index >= span.pieces.len()) {
+            index -= span.pieces.len();
+            at += 1;
+        }
+        let Some(span) = self.spans.get_mut(at) else { return };
+        let pieces = span.pieces.split_off(index + 1);
+        let moved: usize = pieces.iter().map(|piece| piece.len as usize).sum();
+        if moved > 0 {
+            let rest = BacklogSpan { bytes: span.bytes.split_off(span.bytes.len() - moved), start: 0, pieces };
+            self.spans.insert(at + 1, rest);
+        }
+        let pieces = VecDeque::from([QueuedPiece { len: bytes.len() as u32, mark }]);
+        self.spans.insert(at + 1, BacklogSpan { bytes: bytes.to_vec(), start: 0, pieces });
+        self.bytes += bytes.len();
+    }
+
     pub(super) fn pieces(&self) -> impl Iterator<Item = QueuedPiece> {
         self.spans.iter().flat_map(|span| &span.pieces).copied()
     }

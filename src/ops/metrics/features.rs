@@ -18,6 +18,8 @@ table! {
     compression_output_bytes: Counter,
     /// Shared compressors in use.
     compressors: Gauge,
+    /// Kernel memory held by output that peers have not acknowledged, in sockets that hold at least 8 KiB.
+    socket_bytes: Gauge,
 
     /// Responses on the routes that have a `RouteLabel`. They are reported as further series of `requests`.
     route_requests: Counters<(routes::RouteLabel, StatusClass)>,

@@ -12,7 +12,8 @@
 //!
 //! Invariants:
 //! - No event is queued for a consumer that has ended.
-//! - If the consumer has its own position log, each of its pushes is marked with its offset in that log.
+//! - If the consumer has its own position log, each of its pushes except a command is marked with its offset in that
+//!   log.
 //! - While `dropped` is above 0, the engine has been asked to report the next drain.
 
 use std::collections::HashSet;
@@ -221,7 +222,7 @@ impl Consumer {
         self.missed_cursor = self.uses_cursors;
     }
 
-    /// Queues a frame that must not be dropped, such as a reply, a comment or a command.
+    /// Queues a frame that must not be dropped, such as a reply or a comment.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> ConsumerPush {
         let mark = self.mark(message::length(bytes));
         match out.push(self.conn, bytes, mark) {
@@ -231,6 +232,16 @@ impl Consumer {
                 self.unmark(message::length(bytes));
                 ConsumerPush::NoRoom
             }
+        }
+    }
+
+    /// Queues a command for its target, ahead of a long queue. The position log does not count it, because it leaves
+    /// the queue out of order.
+    pub(crate) fn push_command(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> ConsumerPush {
+        match out.push_ahead(self.conn, bytes) {
+            Pushed::Queued => ConsumerPush::Queued,
+            Pushed::Gone | Pushed::NotOpen | Pushed::Stale => ConsumerPush::Gone,
+            Pushed::Full => ConsumerPush::NoRoom,
         }
     }
 

@@ -405,6 +405,17 @@ impl Consumers {
     /// queued.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_frame(out, bytes));
+        self.require_queued(out, conn, taken)
+    }
+
+    /// Queues a command for its target like [`Consumers::push_frame`], but ahead of a long queue.
+    pub(crate) fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
+        let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_command(out, bytes));
+        self.require_queued(out, conn, taken)
+    }
+
+    /// Disconnects a consumer if a frame did not fit. Returns whether the frame was queued.
+    fn require_queued(&mut self, out: &mut dyn Outbox, conn: ConnId, taken: Option<ConsumerPush>) -> bool {
         if taken == Some(ConsumerPush::NoRoom) {
             self.disconnect_slow(out, conn);
         }

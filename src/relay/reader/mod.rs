@@ -281,7 +281,8 @@ impl Reader {
         self.consumers.push_frame(out, conn, bytes)
     }
 
-    /// Queues a command for its target, after the target's pending events (§7). Returns whether it was queued.
+    /// Queues a command for its target, after the target's pending events unless it is far behind (§7). Returns whether
+    /// it was queued.
     pub fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
         if self.consumers.has_too_many_commands(conn) {
             self.consumers.disconnect_slow(out, conn);
@@ -293,7 +294,7 @@ impl Reader {
         }
         let mut bytes = Vec::new();
         websocket::frame::encode_text(&mut bytes, command.raw());
-        let taken = self.consumers.push_frame(out, conn, &bytes);
+        let taken = self.consumers.push_command(out, conn, &bytes);
         if taken {
             self.consumers.note_command(conn, command);
         }

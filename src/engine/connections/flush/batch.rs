@@ -142,8 +142,5 @@ fn settle(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
         conn.flags.writable = conn.queue.is_empty();
     }
     resources.count_backlog(conn, backlog_before);
-    resources.metrics.writes.increment();
-    resources.metrics.bytes_out.add(taken as u64);
-    resources.log.note_written(of.id, taken);
-    of.after_write(taken);
+    of.after_single_write(taken);
 }

@@ -56,12 +56,7 @@ impl FlushBudget {
         };
         resources.count_backlog(conn, backlog_before);
         match result {
-            Ok(taken) => {
-                resources.metrics.writes.increment();
-                resources.metrics.bytes_out.add(taken as u64);
-                resources.log.note_written(of.id, taken);
-                of.after_write(taken);
-            }
+            Ok(taken) => of.after_single_write(taken),
             Err(error) => of.fail_write(&error),
         }
     }

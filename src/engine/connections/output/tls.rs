@@ -20,12 +20,14 @@ pub(super) struct TlsWriter {
 }
 
 impl TlsWriter {
-    /// Makes one write call and advances the queue. Returns the bytes of ciphertext taken and offered.
+    /// Makes one write call and advances the queue by at most `bytes_max`. Returns the bytes of ciphertext taken and
+    /// offered.
     pub(super) fn write(
         &mut self,
         socket: &mut Socket,
         queue: &mut WriteQueue,
         blocks: &mut Blocks,
+        bytes_max: usize,
     ) -> io::Result<(usize, usize)> {
         let unsent = socket.unsent_bytes();
         if unsent > 0 {
@@ -34,7 +36,7 @@ impl TlsWriter {
             return Ok((taken, unsent));
         }
         self.ciphertext.resize(PLAINTEXT_BYTES_MAX + OVERHEAD_BYTES_MAX, 0);
-        let plaintext = queue.contiguous(blocks, PLAINTEXT_BYTES_MAX, &mut self.plaintext);
+        let plaintext = queue.contiguous(blocks, bytes_max.min(PLAINTEXT_BYTES_MAX), &mut self.plaintext);
         let len = socket.tls_mut().ok_or(io::ErrorKind::NotConnected)?.encrypt(plaintext, &mut self.ciphertext)?;
         let encrypted = plaintext.len();
         let taken = socket.write(&self.ciphertext[..len])?;

@@ -1,0 +1,144 @@
+//! Keeps the kernel memory of a core's socket output within the memory budget.
+//!
+//! Sockets may use the memory that the budget reserves for connections, and the part of `AEP_BACKLOG_BYTES` that no
+//! backlog uses. Each core has an equal share.
+//!
+//! Writes only add to an estimate, so that they cost no further system call. *Scans* (`socket_scan.rs`) replace the
+//! estimates with measurements. While more than half of the share is in use, the budget is *tight*:
+//!
+//! - A socket may hold no more than is still free. Competing sockets thus converge on equal parts, and leave one part
+//!   for the next.
+//! - A socket that has delivered nothing for [`READING_TIME`] gets nothing more.
+//! - Any socket may hold [`SOCKET_BYTES_FREE`], so a reading consumer always makes progress.
+//!
+//! What a socket may not take waits in its write queue, where consumers share their bytes.
+
+use crate::base::time::Now;
+use crate::engine::connection::socket_use::SocketUse;
+use crate::engine::process::Process;
+use crate::engine::socket::Socket;
+use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
+
+/// The kernel memory that each socket may hold, however full the budget is. Less than this is never measured.
+pub(super) const SOCKET_BYTES_FREE: usize = 8 << 10;
+
+/// One core's share of the budget.
+///
+/// Invariant: `used` is the sum of [`SocketUse::bytes`] over the core's open and closed sockets.
+#[derive(Debug)]
+pub(in crate::engine) struct SocketBudget {
+    limit: usize,
+    used: usize,
+}
+
+impl SocketBudget {
+    pub(in crate::engine) fn new(process: &Process) -> Self {
+        Self { limit: share(process), used: 0 }
+    }
+
+    /// Updates the share, which shrinks as backlogs grow.
+    pub(super) fn update_limit(&mut self, process: &Process) {
+        self.limit = share(process);
+    }
+
+    pub(super) const fn limit(&self) -> usize {
+        self.limit
+    }
+
+    pub(super) const fn used(&self) -> usize {
+        self.used
+    }
+
+    #[inline]
+    pub(super) const fn is_tight(&self) -> bool {
+        self.used > self.limit / 2
+    }
+
+    /// Counts bytes that a socket has accepted.
+    #[inline]
+    pub(super) fn add(&mut self, of: &mut SocketUse, sent: usize) {
+        self.used += of.add(sent);
+    }
+
+    /// Stops counting a socket.
+    pub(super) fn release(&mut self, of: &mut SocketUse) {
+        self.used -= std::mem::take(of).bytes();
+    }
+
+    /// Replaces a socket's estimate with a measurement. Returns whether it holds [`SOCKET_BYTES_FREE`] or more.
+    pub(super) fn measure(&mut self, socket: &Socket, of: &mut SocketUse, now: Now) -> bool {
+        if of.bytes() >= SOCKET_BYTES_FREE {
+            self.used -= of.bytes();
+            of.set_measured(socket.kernel_bytes(), now);
+            self.used += of.bytes();
+        }
+        of.bytes() >= SOCKET_BYTES_FREE
+    }
+
+    /// Returns how many bytes a socket may be given now.
+    pub(super) fn capacity(&self, of: SocketUse, now: Now) -> usize {
+        if !self.is_tight() {
+            return usize::MAX;
+        }
+        let free = if of.is_stalled_for(READING_TIME, now) { 0 } else { self.limit.saturating_sub(self.used) };
+        free.max(SOCKET_BYTES_FREE).saturating_sub(of.bytes())
+    }
+
+    /// Returns whether a socket must be reset to free its memory: less than a quarter of the budget is free, and the
+    /// socket is stalled with more than half of an equal part among `sockets`.
+    pub(super) fn must_reset(&self, of: SocketUse, sockets: usize, now: Now) -> bool {
+        self.used > self.limit - self.limit / 4
+            && of.bytes() > self.limit / 2 / sockets.max(1)
+            && of.is_stalled_for(READING_TIME, now)
+    }
+}
+
+fn share(process: &Process) -> usize {
+    let reserved = process.limits.connections_max.saturating_mul(RECEIVE_BYTES_FREE);
+    reserved.saturating_add(process.unused_backlog_bytes()) / process.cores()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LIMIT: usize = 8 << 20;
+    /// The most that the kernel accepts for one socket.
+    const SOCKET_BYTES_MAX: usize = 256 << 10;
+
+    fn write(budget: &mut SocketBudget, socket: &mut SocketUse, bytes: usize, now: Now) -> usize {
+        let taken = bytes.min(budget.capacity(*socket, now)).min(SOCKET_BYTES_MAX - socket.bytes());
+        budget.add(socket, taken);
+        taken
+    }
+
+    proptest! {
+        /// However writes to peers that read nothing are interleaved, the total is bounded, and resetting the sockets
+        /// that the budget names leaves a new consumer its full buffer.
+        #[test]
+        fn stalled_sockets_stay_within_the_budget_and_give_way(
+            count in 1..400_usize,
+            writes in proptest::collection::vec((any::<usize>(), 1..400_000_usize), 1..2000),
+        ) {
+            let mut budget = SocketBudget { limit: LIMIT, used: 0 };
+            let mut sockets = vec![SocketUse::default(); count];
+            for &(index, bytes) in &writes {
+                write(&mut budget, &mut sockets[index % count], bytes, Now(1));
+                prop_assert!(budget.used() <= LIMIT + count * SOCKET_BYTES_FREE);
+            }
+            let later = Now(1 + READING_TIME.as_millis() as u64);
+            for socket in &mut sockets {
+                socket.set_measured(socket.bytes() as u32, Now(1));
+                if budget.must_reset(*socket, count, later) {
+                    budget.release(socket);
+                }
+            }
+            prop_assert_eq!(budget.used(), sockets.iter().map(|socket| socket.bytes()).sum::<usize>());
+            prop_assert!(budget.used() <= LIMIT - LIMIT / 4);
+            let taken = write(&mut budget, &mut SocketUse::default(), usize::MAX, later);
+            prop_assert_eq!(taken, SOCKET_BYTES_MAX);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Measures the kernel memory of a core's sockets for `socket_budget.rs`, a limited number per iteration.
+//!
+//! A scan also resumes the writes that waited for the budget, and chooses the stalled sockets to reset.
+//!
+//! The kernel goes on sending a closed socket's output, which would then be counted nowhere. Such a socket is therefore
+//! only shut down. It keeps its descriptor and its place in the connection limit until a scan finds it empty.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::base::time::{Deadline, Now};
+use crate::engine::connection::Connection;
+use crate::engine::connection::socket_use::SocketUse;
+use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::{ConnectionMut, Connections};
+use crate::engine::service::ConnId;
+use crate::engine::socket::Socket;
+use crate::limits::PEER_SILENCE_MAX;
+
+/// Sockets examined per iteration: well under a millisecond.
+const SOCKETS_PER_TURN: usize = 512;
+/// The time between two scans while sockets hold memory but no write waits.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// While a write waits, the pause between two scans is a millisecond for this many sockets, and one more.
+const SOCKETS_PER_MS: usize = 100;
+/// The growth of the estimates that schedules a scan. Less would wake a core that is nearly idle.
+const GROWTH_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct SocketScan {
+    progress: Option<ScanProgress>,
+    next_at: Option<Deadline>,
+    /// The budget's used bytes when the last scan ended.
+    used_before: usize,
+    closed: VecDeque<(Socket, SocketUse)>,
+}
+
+/// The state of the scan that is running.
+#[derive(Debug, Default, Clone, Copy)]
+struct ScanProgress {
+    next_slot: u32,
+    closed_left: usize,
+    /// The sum of the measurements so far.
+    held_bytes: usize,
+}
+
+impl Connections {
+    /// Continues or starts a scan if one is due. Returns the connections that must be disconnected. Their sockets are
+    /// no longer counted, and will be reset when they are closed.
+    #[inline]
+    pub(in crate::engine) fn scan_sockets(&mut self, resources: &mut CoreResources) -> Vec<ConnId> {
+        let growth = resources.socket_budget.used().saturating_sub(self.scan.used_before);
+        let is_large = growth > resources.socket_budget.limit() / 4;
+        if self.scan.next_at.is_none() && growth < GROWTH_BYTES && !is_large {
+            return Vec::new();
+        }
+        let now = resources.clock.now();
+        let at = *self.scan.next_at.get_or_insert(now.after(SCAN_INTERVAL));
+        let is_due = self.scan.progress.is_some() || is_large || at.is_due(now) || resources.draining;
+        let stalled = if is_due { self.continue_scan(resources, now) } else { Vec::new() };
+        if let Some(at) = self.scan.next_at {
+            resources.next_wakeup.note(if self.scan.progress.is_some() { Deadline(now.0) } else { at });
+        }
+        stalled
+    }
+
+    /// Makes sure that a scan follows soon, because a write waits for it.
+    pub(super) fn request_scan(&mut self, now: Now) {
+        let pause = 1 + (self.slots() as usize + self.scan.closed.len()) / SOCKETS_PER_MS;
+        self.scan.schedule(Deadline(now.0 + pause as u64));
+    }
+
+    /// Takes the socket of a removed connection. Returns it if it can be closed now.
+    pub(in crate::engine) fn retire_socket(
+        &mut self,
+        conn: Connection,
+        resources: &mut CoreResources,
+    ) -> Option<Socket> {
+        let Connection { mut socket, mut socket_use, flags, .. } = conn;
+        let (now, budget) = (resources.clock.now(), &mut resources.socket_budget);
+        if flags.counted && !resources.draining && budget.measure(&socket, &mut socket_use, now) {
+            socket.shut_down();
+            self.scan.closed.push_back((socket, socket_use));
+            self.scan.schedule(now.after(SCAN_INTERVAL));
+            resources.next_wakeup.note(now.after(SCAN_INTERVAL));
+            return None;
+        }
+        budget.release(&mut socket_use);
+        Some(socket)
+    }
+
+    #[inline(never)]
+    fn continue_scan(&mut self, resources: &mut CoreResources, now: Now) -> Vec<ConnId> {
+        let mut progress = self.scan.progress.take().unwrap_or_else(|| {
+            self.scan.next_at = None;
+            resources.socket_budget.update_limit(&resources.process);
+            ScanProgress { closed_left: self.scan.closed.len(), ..ScanProgress::default() }
+        });
+        let mut stalled = Vec::new();
+        for _ in 0..SOCKETS_PER_TURN {
+            if progress.closed_left > 0 {
+                progress.closed_left -= 1;
+                progress.held_bytes += self.scan_closed(resources, now);
+            } else if progress.next_slot < self.slots() {
+                let id = self.in_slot(progress.next_slot);
+                progress.next_slot += 1;
+                progress.held_bytes += id.map_or(0, |id| self.scan_open(id, resources, now, &mut stalled));
+            } else {
+                self.scan.used_before = resources.socket_budget.used();
+                resources.feature_metrics.socket_bytes.set(progress.held_bytes as u64);
+                if progress.held_bytes > 0 || !self.scan.closed.is_empty() {
+                    self.scan.schedule(now.after(SCAN_INTERVAL));
+                }
+                return stalled;
+            }
+        }
+        self.scan.progress = Some(progress);
+        self.scan.schedule(now.after(SCAN_INTERVAL));
+        stalled
+    }
+
+    /// Measures an open connection's socket and acts on the result. Returns the bytes that it still holds.
+    fn scan_open(&mut self, id: ConnId, resources: &mut CoreResources, now: Now, stalled: &mut Vec<ConnId>) -> usize {
+        let sockets = self.len() + self.scan.closed.len();
+        let Some(conn) = self.all.get_mut(id) else { return 0 };
+        let budget = &mut resources.socket_budget;
+        let holds_memory = budget.measure(&conn.socket, &mut conn.socket_use, now);
+        if holds_memory && budget.must_reset(conn.socket_use, sockets, now) {
+            budget.release(&mut conn.socket_use);
+            conn.socket.reset_on_close();
+            stalled.push(id);
+            return 0;
+        }
+        let held_bytes = if holds_memory { conn.socket_use.bytes() } else { 0 };
+        if !conn.flags.awaits_socket_budget {
+            return held_bytes;
+        }
+        if conn.socket_use.has_delivered() && budget.capacity(conn.socket_use, now) > 0 {
+            conn.flags.awaits_socket_budget = false;
+            ConnectionMut { id, conn, lists: &mut self.lists, resources }.on_writable();
+        } else if !conn.socket_use.is_stalled_for(SCAN_INTERVAL, now) {
+            self.request_scan(now);
+        }
+        held_bytes
+    }
+
+    /// Measures the next closed socket, and drops it if it is empty or must give way. Returns the bytes that it still
+    /// holds.
+    fn scan_closed(&mut self, resources: &mut CoreResources, now: Now) -> usize {
+        let sockets = self.len() + self.scan.closed.len();
+        let Some((socket, mut socket_use)) = self.scan.closed.pop_front() else { return 0 };
+        let budget = &mut resources.socket_budget;
+        if !resources.draining && budget.measure(&socket, &mut socket_use, now) {
+            if !budget.must_reset(socket_use, sockets, now) && !socket_use.is_stalled_for(PEER_SILENCE_MAX, now) {
+                self.scan.closed.push_back((socket, socket_use));
+                return socket_use.bytes();
+            }
+            socket.reset_on_close();
+        }
+        budget.release(&mut socket_use);
+        resources.process.release_connection(resources.core);
+        0
+    }
+}
+
+impl SocketScan {
+    /// Requests a scan no later than `at`.
+    fn schedule(&mut self, at: Deadline) {
+        self.next_at = Some(self.next_at.map_or(at, |before| before.min(at)));
+    }
+}

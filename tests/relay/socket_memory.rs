@@ -1,0 +1,154 @@
+//! The kernel memory of consumers that stop reading stays within the budget, and healthy consumers lose nothing.
+
+use std::collections::HashMap;
+use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::thread;
+
+use crate::support::*;
+
+const MIB: usize = 1 << 20;
+
+/// Returns the bytes in the send queues of the relay's sockets, including those that it has closed.
+fn kernel_bytes(relay: &Relay) -> usize {
+    let local = format!("0100007F:{:04X}", relay.address().port());
+    let table = fs::read_to_string("/proc/net/tcp").unwrap();
+    let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    // The table can repeat a row when other tests open sockets meanwhile.
+    let queues: HashMap<_, _> = rows.filter(|row| row[1] == local).map(|row| (row[2], row[4])).collect();
+    queues.values().map(|queues| usize::from_str_radix(&queues[..8], 16).unwrap()).sum()
+}
+
+/// Returns an event of about `bytes` bytes that compresses badly.
+fn noise(session: &str, seq: u64, bytes: usize) -> String {
+    let mut hasher = DefaultHasher::new();
+    let mut letter = |index: usize| {
+        (seq, index).hash(&mut hasher);
+        char::from(b'A' + (hasher.finish() % 26) as u8)
+    };
+    let text: String = (0..bytes).map(&mut letter).collect();
+    event(session, seq).severity("warning").data(&format!(r#"{{"text":"{text}"}}"#)).build()
+}
+
+/// Starts a relay whose sockets may hold 8 MiB: 4 MiB of backlog, and 16 KiB for each of 256 connections.
+fn small_relay(configure: impl FnOnce(&mut Options)) -> Relay {
+    Relay::start(|options| {
+        options.env("AEP_CORES", 2).env("AEP_MAX_BODY", MIB).env("AEP_MAX_CONNECTIONS", 256);
+        configure(options.env("AEP_BACKLOG_BYTES", 4 * MIB));
+    })
+}
+
+/// Publishes the events one by one to a consumer that reads them. Returns the most kernel memory seen meanwhile.
+fn deliver_and_measure(relay: &Relay, events: &[String]) -> usize {
+    let mut healthy = Sse::subscribe(relay, &[]);
+    let mut most = 0;
+    for group in events.chunks(events.len().div_ceil(8)) {
+        for event in group {
+            relay.publish(&[event]);
+            healthy.expect(&[event]);
+        }
+        most = most.max(kernel_bytes(relay));
+    }
+    most
+}
+
+#[test]
+fn a_thousand_stalled_consumers_fit_in_a_budget_of_256_mib() {
+    Flock::raise_descriptor_limit();
+    let relay = Relay::start(|options| {
+        options.env("AEP_CORES", 2).env("AEP_MEMORY", "256MiB");
+    });
+    let _stalled: Vec<_> = (0..1000).map(|_| Sse::narrow(&relay, &[])).collect();
+    let events: Vec<_> = (1..=16).map(|seq| noise("s", seq, 40_000)).collect();
+    let most = deliver_and_measure(&relay, &events);
+    assert!(most < 64 * MIB, "the sockets hold {} MiB", most / MIB);
+
+    wait_until("the metric reports the kernel memory", || {
+        let (reported, held) = (relay.metric("socket_bytes", "") as usize, kernel_bytes(&relay));
+        // The metric includes the kernel's overhead for each segment.
+        held > 16 * MIB && (held..2 * held).contains(&reported)
+    });
+    let large = [noise("s", 17, 3 * MIB)];
+    assert!(deliver_and_measure(&relay, &large) < 64 * MIB);
+}
+
+#[test]
+fn stalled_sockets_are_limited_with_every_transport_and_event_size() {
+    let transports = ["plain", "no io_uring", "gzip", "tls"];
+    let usable = transports.into_iter().filter(|transport| *transport != "tls" || !Certificate::unavailable());
+    for (transport, event_bytes) in usable.flat_map(|transport| [(transport, 4_000), (transport, 400_000)]) {
+        let relay = small_relay(|options| {
+            match transport {
+                "no io_uring" => options.env("AEP_IO_URING", "off"),
+                "gzip" => options.env("AEP_COMPRESSION", "on"),
+                "tls" => options.tls(Certificate::shared()),
+                _ => options,
+            };
+        });
+        let stall = |_| {
+            let mut http = Http::connect_narrow(&relay);
+            let fields = [("Accept-Encoding", "gzip")];
+            http.send(request("GET", "/stream", &fields, b""));
+            assert_eq!(http.response_head().status, 200);
+            http
+        };
+        let _stalled: Vec<_> = (0..100).map(stall).collect();
+        let events: Vec<_> = (1..=400_000 / event_bytes).map(|seq| noise("s", seq as u64, event_bytes)).collect();
+        let most = deliver_and_measure(&relay, &events);
+        assert!(most < 10 * MIB, "{transport}, events of {event_bytes} bytes: the sockets hold {most} bytes");
+    }
+}
+
+#[test]
+fn consumers_that_read_are_not_disconnected_by_a_burst_above_the_socket_budget() {
+    let relay = small_relay(|_| {});
+    let events: Vec<_> = (1..=3).map(|seq| noise("s", seq, 200_000)).collect();
+    let mut streams: Vec<_> = (0..100).map(|_| Sse::subscribe(&relay, &[])).collect();
+    thread::scope(|scope| {
+        for stream in &mut streams {
+            scope.spawn(|| stream.expect(&events));
+        }
+        relay.publish(&events);
+    });
+    wait_until("the sockets are empty", || kernel_bytes(&relay) == 0 && relay.metric("socket_bytes", "") == 0);
+}
+
+#[test]
+fn the_largest_stalled_sockets_are_reset_and_the_other_consumers_lose_nothing() {
+    let relay = small_relay(|options| {
+        options.env("AEP_CORES", 1);
+    });
+    let mut stalled: Vec<_> = (0..100).map(|_| Sse::narrow(&relay, &[])).collect();
+    let events = [noise("s", 1, 400_000)];
+    relay.publish(&events);
+    wait_until("a quarter of the budget is free again", || {
+        relay.metric("slow_consumers", "") > 0 && kernel_bytes(&relay) <= 6 * MIB
+    });
+    assert!(relay.stderr().contains("AEP_BACKLOG_BYTES is reached"), "{}", relay.stderr());
+    // The last consumers found the budget used up, so their event waited in the relay.
+    for stream in &mut stalled[90..] {
+        stream.expect(&events);
+    }
+    assert!(relay.metric("slow_consumers", "") < 20);
+}
+
+#[test]
+fn sockets_that_the_relay_has_closed_still_count() {
+    let relay = small_relay(|options| {
+        options.env("AEP_MAX_BODY", 512 << 10);
+    });
+    let mut stalled = Vec::new();
+    for round in 0..8 {
+        // Twelve sockets leave the budget half empty, so each is filled before its queue overflows.
+        stalled.extend((0..12).map(|_| Sse::narrow(&relay, &[])));
+        for seq in 0..4 {
+            relay.publish(&[noise("s", 4 * round + seq, 300_000)]);
+        }
+        wait_until("the consumers are disconnected", || relay.metric("connections", "sse") == 0);
+        let held = kernel_bytes(&relay);
+        assert!(held < 10 * MIB, "round {round}: the sockets hold {held} bytes");
+    }
+    drop(stalled);
+    wait_until("the closed sockets are released", || relay.metric("socket_bytes", "") == 0);
+    let _admitted: Vec<_> = (0..250).map(|_| Sse::subscribe(&relay, &[])).collect();
+}
