@@ -163,7 +163,7 @@ pub const FRAGMENTS_MAX: u32 = 65_536;
 pub const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a WebSocket peer has to answer a ping when another connection competes for its commands.
 pub(crate) const PROBE_TIME: Duration = Duration::from_secs(10);
-/// How long its kernel has to acknowledge that ping. It ends before [`PROBE_TIME`], when the usual timeout returns.
+/// A probed peer whose TCP stack has also answered nothing for this long is disconnected.
 pub(crate) const PROBE_ACK_TIME: Duration = Duration::from_secs(9);
 /// A core that oversleeps by this much counts as paused, and restarts its WebSocket peers' idle timeouts.
 pub const STANDSTILL_MIN: Duration = Duration::from_secs(2);

@@ -610,6 +610,11 @@ pub trait Outbox {
     /// final message. [`Service::on_closing`] is called later in the same event loop iteration, not from within this
     /// call.
     fn end_event_stream(&mut self, conn: ConnId, last: &[u8]);
+    /// Ends a stream that has queued all that was requested. Unlike [`Outbox::end_event_stream`], this gives a slow
+    /// reader as long as any response does.
+    fn complete_event_stream(&mut self, conn: ConnId, last: &[u8]) {
+        self.end_event_stream(conn, last);
+    }
     /// Sends a close frame after the queued data, and completes the close handshake.
     fn close_websocket(&mut self, conn: ConnId, close: WebSocketClose<'_>);
     /// Disconnects a client and discards its queued data, except for a partly written frame or chunk. A WebSocket then

@@ -3,7 +3,7 @@
 //! A socket is registered once, edge-triggered and for both directions. To pause input, a core stops reading and
 //! remembers the readiness.
 
-mod kernel_memory;
+mod kernel_state;
 pub(super) mod proxy;
 #[cfg_attr(not(target_os = "linux"), path = "socket/no_ring.rs")]
 pub(super) mod ring;
@@ -106,7 +106,13 @@ impl Socket {
 
     /// Returns the kernel memory that the socket's unsent and unacknowledged output holds, in bytes.
     pub(super) fn kernel_bytes(&self) -> u32 {
-        kernel_memory::output_bytes(self.stream.as_fd())
+        kernel_state::output_bytes(self.stream.as_fd()).unwrap_or(0)
+    }
+
+    /// Returns for how long the peer's TCP stack has left the kernel's attempts to send unanswered. A peer that merely
+    /// does not read still answers. Returns `None` for a Unix socket.
+    pub(super) fn unanswered_time(&self) -> Option<Duration> {
+        kernel_state::unanswered_time(self.stream.as_fd())
     }
 
     pub(super) fn descriptor(&self) -> RawFd {

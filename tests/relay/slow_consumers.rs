@@ -590,3 +590,22 @@ fn closing_reports_the_last_event_sent_although_a_command_overtook_others() {
     let (last, _) = drain_socket_after(&mut agent, &events, passed, "busy");
     assert!(last < 1500, "the relay discarded events that the command had overtaken");
 }
+
+#[test]
+fn a_finite_response_waits_for_a_reader_that_pauses() {
+    let relay = Relay::plain();
+    let large = event("s", 1).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(2 << 20))).build();
+    relay.publish(&[&large]);
+    let from = r#"[{"session":"s","epoch":0,"seq":0}]"#;
+    let mut replays = [("from", from), ("cursor", "start")].map(|start| Sse::narrow(&relay, &[start, ("live", "0")]));
+    let mut history = Http::connect_narrow(&relay);
+    history.send(request("GET", "/history?session=s", &[("Connection", "close")], b""));
+    // A closing connection whose peer does not answer is given up after five seconds at most.
+    thread::sleep(Duration::from_secs(7));
+    for replay in &mut replays {
+        let is_complete =
+            replay.rest().iter().any(|message| matches!(message, Message::Event { data, .. } if *data == large));
+        assert!(is_complete, "the replay lacks its event");
+    }
+    assert!(history.response().text().contains(&large), "the history lacks its event");
+}

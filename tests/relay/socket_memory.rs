@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::thread;
+use std::time::Duration;
 
 use crate::support::*;
 
@@ -53,12 +54,13 @@ fn deliver_and_measure(relay: &Relay, events: &[String]) -> usize {
 }
 
 #[test]
-fn a_thousand_stalled_consumers_fit_in_a_budget_of_256_mib() {
+fn a_thousand_vanished_consumers_fit_in_a_budget_of_256_mib() {
     Flock::raise_descriptor_limit();
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", 2).env("AEP_MEMORY", "256MiB");
     });
-    let _stalled: Vec<_> = (0..1000).map(|_| Sse::narrow(&relay, &[])).collect();
+    let vanished: Vec<_> = (0..1000).map(|_| Sse::subscribe(&relay, &[])).collect();
+    vanished.iter().for_each(|stream| stream.vanish());
     let events: Vec<_> = (1..=16).map(|seq| noise("s", seq, 40_000)).collect();
     let most = deliver_and_measure(&relay, &events);
     assert!(most < 64 * MIB, "the sockets hold {} MiB", most / MIB);
@@ -114,22 +116,37 @@ fn consumers_that_read_are_not_disconnected_by_a_burst_above_the_socket_budget()
 }
 
 #[test]
-fn the_largest_stalled_sockets_are_reset_and_the_other_consumers_lose_nothing() {
+fn vanished_consumers_are_reset_for_memory_but_those_that_still_answer_lose_nothing() {
     let relay = small_relay(|options| {
         options.env("AEP_CORES", 1);
     });
-    let mut stalled: Vec<_> = (0..100).map(|_| Sse::narrow(&relay, &[])).collect();
-    let events = [noise("s", 1, 400_000)];
-    relay.publish(&events);
+    // These come first, so they hold the most and are examined first.
+    let mut paused: Vec<_> = (0..5).map(|_| Sse::narrow(&relay, &[])).collect();
+    let events = [noise("s", 1, 400_000), noise("s", 2, 400_000)];
+    relay.publish(&events[..1]);
+    let vanished: Vec<_> = (0..100).map(|_| Sse::subscribe(&relay, &[])).collect();
+    vanished.iter().for_each(|stream| stream.vanish());
+    relay.publish(&events[1..]);
     wait_until("a quarter of the budget is free again", || {
         relay.metric("slow_consumers", "") > 0 && kernel_bytes(&relay) <= 6 * MIB
     });
-    assert!(relay.stderr().contains("AEP_BACKLOG_BYTES is reached"), "{}", relay.stderr());
-    // The last consumers found the budget used up, so their event waited in the relay.
-    for stream in &mut stalled[90..] {
+    wait_until("the limit is logged", || relay.stderr().contains("AEP_BACKLOG_BYTES is reached"));
+    assert!(relay.metric("slow_consumers", "") < 20, "no more connections are reset than necessary");
+    for stream in &mut paused {
         stream.expect(&events);
     }
-    assert!(relay.metric("slow_consumers", "") < 20);
+}
+
+#[test]
+fn consumers_that_answer_but_never_read_are_reset_in_the_end() {
+    let relay = small_relay(|_| {});
+    let _stalled: Vec<_> = (0..100).map(|_| Sse::narrow(&relay, &[])).collect();
+    relay.publish(&[noise("s", 1, 400_000)]);
+    // This is shorter than the timeout that ends any connection without progress.
+    wait::wait_within(Duration::from_secs(75), "stalled consumers are reset", || {
+        relay.metric("slow_consumers", "") > 0
+    });
+    wait_until("a quarter of the budget is free again", || relay.metric("socket_bytes", "") as usize <= 6 * MIB);
 }
 
 #[test]
@@ -148,7 +165,39 @@ fn sockets_that_the_relay_has_closed_still_count() {
         let held = kernel_bytes(&relay);
         assert!(held < 10 * MIB, "round {round}: the sockets hold {held} bytes");
     }
+    let _admitted: Vec<_> = (0..250).map(|_| Sse::subscribe(&relay, &[])).collect();
+    wait_until("closed sockets give their descriptors to new connections", || kernel_bytes(&relay) < 2 * MIB);
     drop(stalled);
     wait_until("the closed sockets are released", || relay.metric("socket_bytes", "") == 0);
-    let _admitted: Vec<_> = (0..250).map(|_| Sse::subscribe(&relay, &[])).collect();
+}
+
+#[test]
+fn a_probe_closes_a_vanished_claimant_but_not_one_that_is_too_busy_to_read() {
+    let relay = Relay::start(|options| {
+        options.token("secret");
+    });
+    let claim = |name: &str, session: &str| {
+        let mut agent = Ws::narrow(&relay, "emitter", name, r#"{"control":{"accepts":["control.cancel"]}}"#);
+        agent.text(event(session, 0).build());
+        agent.sync();
+        agent
+    };
+    // The first leaves its socket writable, and the second fills it.
+    let mut busy = [10, 100].map(|count| {
+        let mut agent = claim(&format!("busy-{count}"), &format!("claimed-{count}"));
+        agent.subscribe("s", &format!(r#""filter":{{"session":"events-{count}"}}"#));
+        let events: Vec<_> = (1..=count).map(|seq| noise(&format!("events-{count}"), seq, 10_000)).collect();
+        relay.publish(&events);
+        (agent, events)
+    });
+    let vanished = claim("vanished", "claimed-last");
+    vanished.vanish();
+    let _rivals =
+        ["claimed-10", "claimed-100", "claimed-last"].map(|session| claim(&format!("rival-{session}"), session));
+
+    wait_until("the vanished claimant is disconnected", || relay.metric("endings", "silent") > 0);
+    for (agent, events) in &mut busy {
+        agent.expect(events);
+        agent.sync();
+    }
 }

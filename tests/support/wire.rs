@@ -36,6 +36,14 @@ impl Wire {
         Self { stream: Transport::over(stream), buffer: Vec::new() }
     }
 
+    /// Makes the kernel drop every packet for this socket, as if the machine had left the network.
+    #[cfg(target_os = "linux")]
+    pub fn vanish(&self) {
+        const RETURN: u16 = 6;
+        let drop_all = socket2::SockFilter::new(RETURN, 0, 0, 0);
+        socket2::SockRef::from(&self.stream).attach_filter(&[drop_all]).unwrap();
+    }
+
     /// The socket itself, for options, shutdown or a reader of one's own.
     pub fn stream(&self) -> &Transport {
         &self.stream

@@ -36,6 +36,8 @@ pub(in crate::engine) struct Linger {
     timeout_ms: u32,
     /// Write progress does not extend the timeout.
     strict: bool,
+    /// The queued data is a requested result, so its reader gets as long as it would for any other response.
+    is_response: bool,
     /// The input bytes that may still be discarded.
     discard_bytes: u32,
 }
@@ -102,12 +104,26 @@ impl CloseState {
 impl Linger {
     /// Creates limits with a timeout that write progress extends. Up to [`DISCARD_BYTES_MAX`] of input are discarded.
     pub(in crate::engine) fn new(timeout: Duration) -> Self {
-        Self { timeout_ms: milliseconds(timeout), strict: false, discard_bytes: DISCARD_BYTES_MAX as u32 }
+        Self {
+            timeout_ms: milliseconds(timeout),
+            strict: false,
+            is_response: false,
+            discard_bytes: DISCARD_BYTES_MAX as u32,
+        }
     }
 
     /// Creates limits with a timeout that write progress does not extend.
     pub(in crate::engine) fn strict(timeout: Duration) -> Self {
         Self { strict: true, ..Self::new(timeout) }
+    }
+
+    /// Creates limits like [`Linger::new`], whose timeout starts only when the whole response has been written.
+    pub(in crate::engine) fn after_response(timeout: Duration) -> Self {
+        Self { is_response: true, ..Self::new(timeout) }
+    }
+
+    pub(in crate::engine) const fn is_response(self) -> bool {
+        self.is_response
     }
 
     pub(in crate::engine) fn shorten(&mut self, timeout: Duration) {

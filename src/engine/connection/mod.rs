@@ -99,8 +99,6 @@ pub(in crate::engine) struct Flags {
     pub(in crate::engine) notify_drained: bool,
     /// The service knows that the peer is alive, so a queue that does not shrink is no reason to disconnect it.
     pub(in crate::engine) may_stall: bool,
-    /// The socket has the short TCP timeout of a probe.
-    pub(in crate::engine) has_probe_timeout: bool,
     /// The write delay applies to its events.
     pub(in crate::engine) delays: bool,
     /// `writable` was cleared because the socket holds its share of kernel memory, so no readiness event may follow.

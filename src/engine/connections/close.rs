@@ -24,7 +24,7 @@ impl ConnectionMut<'_> {
         let linger = match self.conn.protocol {
             _ if !self.conn.flags.counted => Linger::strict(CLOSE_TIME),
             // A client may not read an error response until it has finished sending its request, so it gets longer.
-            ProtocolState::Http(_) if !self.resources.draining => Linger::new(DISCARD_TIME),
+            ProtocolState::Http(_) if !self.resources.draining => Linger::after_response(DISCARD_TIME),
             _ => Linger::new(CLOSE_TIME),
         };
         self.finish_within(ending, linger);
@@ -53,6 +53,14 @@ impl ConnectionMut<'_> {
         self.queue(|_, out| framing.encode(out, last));
         self.queue_body_end(framing);
         self.finish(Ending::Complete);
+    }
+
+    /// Ends an SSE stream like [`Self::end_event_stream`], but waits for a slow reader.
+    pub(in crate::engine) fn complete_event_stream(&mut self, last: &[u8]) {
+        self.end_event_stream(last);
+        if let Some(linger) = self.conn.close_state.linger_mut().filter(|linger| linger.is_extensible()) {
+            *linger = Linger::after_response(CLOSE_TIME);
+        }
     }
 
     /// Queues the end of a response body that is framed as `framing`.

@@ -21,7 +21,7 @@ use crate::engine::service::{
     SendLane, Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
-use crate::limits::{PEER_SILENCE_MAX, PROBE_ACK_TIME, PROBE_TIME, Room};
+use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, Room};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::response::encode_interim_continue;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
@@ -156,6 +156,12 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
+    fn complete_event_stream(&mut self, id: ConnId, last: &[u8]) {
+        if let Some(mut conn) = find_open(self, id) {
+            conn.complete_event_stream(last);
+        }
+    }
+
     fn close_websocket(&mut self, id: ConnId, close: WebSocketClose<'_>) {
         if let Some(mut conn) = find_open(self, id) {
             conn.close_websocket(close, Ending::Service);
@@ -193,10 +199,6 @@ impl<M: Mail> Outbox for Context<M> {
                 protocol.probe(now, out);
             }
         });
-        // The kernel would also apply the timeout to a live peer that has left the socket full.
-        if conn.flags.writable && !std::mem::replace(&mut conn.flags.has_probe_timeout, true) {
-            conn.socket.set_stall_timeout(Some(PROBE_ACK_TIME));
-        }
         let due = now.after(PROBE_TIME).min(conn.timers.deadline());
         conn.set_deadline(due);
     }

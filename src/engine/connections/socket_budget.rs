@@ -13,6 +13,8 @@
 //!
 //! What a socket may not take waits in its write queue, where consumers share their bytes.
 
+use std::time::Duration;
+
 use crate::base::time::Now;
 use crate::engine::connection::socket_use::SocketUse;
 use crate::engine::process::Process;
@@ -21,6 +23,10 @@ use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
 
 /// The kernel memory that each socket may hold, however full the budget is. Less than this is never measured.
 pub(super) const SOCKET_BYTES_FREE: usize = 8 << 10;
+
+/// How long a peer that answers must accept nothing before it counts as not reading. TCP reopens a slow reader's window
+/// in large steps, which can be many seconds apart.
+const NOT_READING_TIME: Duration = Duration::from_secs(30);
 
 /// One core's share of the budget.
 ///
@@ -84,12 +90,21 @@ impl SocketBudget {
         free.max(SOCKET_BYTES_FREE).saturating_sub(of.bytes())
     }
 
-    /// Returns whether a socket must be reset to free its memory: less than a quarter of the budget is free, and the
-    /// socket is stalled with more than half of an equal part among `sockets`.
-    pub(super) fn must_reset(&self, of: SocketUse, sockets: usize, now: Now) -> bool {
+    /// Returns whether a socket is worth resetting if its peer is gone: less than a quarter of the budget is free, and
+    /// the socket is stalled with more than half of an equal part among `sockets`.
+    fn is_in_the_way(&self, of: SocketUse, sockets: usize, now: Now) -> bool {
         self.used > self.limit - self.limit / 4
             && of.bytes() > self.limit / 2 / sockets.max(1)
             && of.is_stalled_for(READING_TIME, now)
+    }
+
+    /// Returns whether a socket must be reset to free its memory. `may_stall` protects a peer that still answers.
+    pub(super) fn must_reset(&self, socket: &Socket, of: SocketUse, may_stall: bool, sockets: usize, now: Now) -> bool {
+        // A Unix socket's output is already with its peer, so a reset would free nothing.
+        self.is_in_the_way(of, sockets, now)
+            && socket.unanswered_time().is_some_and(|unanswered| {
+                unanswered >= READING_TIME || (!may_stall && of.is_stalled_for(NOT_READING_TIME, now))
+            })
     }
 }
 
@@ -131,7 +146,7 @@ mod tests {
             let later = Now(1 + READING_TIME.as_millis() as u64);
             for socket in &mut sockets {
                 socket.set_measured(socket.bytes() as u32, Now(1));
-                if budget.must_reset(*socket, count, later) {
+                if budget.is_in_the_way(*socket, count, later) {
                     budget.release(socket);
                 }
             }

@@ -3,7 +3,7 @@
 //! A scan also resumes the writes that waited for the budget, and chooses the stalled sockets to reset.
 //!
 //! The kernel goes on sending a closed socket's output, which would then be counted nowhere. Such a socket is therefore
-//! only shut down. It keeps its descriptor and its place in the connection limit until a scan finds it empty.
+//! only shut down, and keeps its descriptor until a scan finds it empty or the connection limit needs the descriptor.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::connection::Connection;
 use crate::engine::connection::socket_use::SocketUse;
 use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::socket_budget::SOCKET_BYTES_FREE;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::ConnId;
 use crate::engine::socket::Socket;
-use crate::limits::PEER_SILENCE_MAX;
+use crate::limits::{PEER_SILENCE_MAX, READING_TIME};
 
 /// Sockets examined per iteration: well under a millisecond.
 const SOCKETS_PER_TURN: usize = 512;
@@ -23,8 +24,6 @@ const SOCKETS_PER_TURN: usize = 512;
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// While a write waits, the pause between two scans is a millisecond for this many sockets, and one more.
 const SOCKETS_PER_MS: usize = 100;
-/// The growth of the estimates that schedules a scan. Less would wake a core that is nearly idle.
-const GROWTH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct SocketScan {
@@ -51,7 +50,7 @@ impl Connections {
     pub(in crate::engine) fn scan_sockets(&mut self, resources: &mut CoreResources) -> Vec<ConnId> {
         let growth = resources.socket_budget.used().saturating_sub(self.scan.used_before);
         let is_large = growth > resources.socket_budget.limit() / 4;
-        if self.scan.next_at.is_none() && growth < GROWTH_BYTES && !is_large {
+        if self.scan.next_at.is_none() && growth < SOCKET_BYTES_FREE && !is_large {
             return Vec::new();
         }
         let now = resources.clock.now();
@@ -80,6 +79,7 @@ impl Connections {
         let (now, budget) = (resources.clock.now(), &mut resources.socket_budget);
         if flags.counted && !resources.draining && budget.measure(&socket, &mut socket_use, now) {
             socket.shut_down();
+            resources.process.release_connection(resources.core);
             self.scan.closed.push_back((socket, socket_use));
             self.scan.schedule(now.after(SCAN_INTERVAL));
             resources.next_wakeup.note(now.after(SCAN_INTERVAL));
@@ -125,7 +125,7 @@ impl Connections {
         let Some(conn) = self.all.get_mut(id) else { return 0 };
         let budget = &mut resources.socket_budget;
         let holds_memory = budget.measure(&conn.socket, &mut conn.socket_use, now);
-        if holds_memory && budget.must_reset(conn.socket_use, sockets, now) {
+        if holds_memory && budget.must_reset(&conn.socket, conn.socket_use, conn.flags.may_stall, sockets, now) {
             budget.release(&mut conn.socket_use);
             conn.socket.reset_on_close();
             stalled.push(id);
@@ -149,16 +149,19 @@ impl Connections {
     fn scan_closed(&mut self, resources: &mut CoreResources, now: Now) -> usize {
         let sockets = self.len() + self.scan.closed.len();
         let Some((socket, mut socket_use)) = self.scan.closed.pop_front() else { return 0 };
+        let has_descriptor =
+            self.scan.closed.len() < resources.process.unused_connections() / resources.process.cores();
         let budget = &mut resources.socket_budget;
         if !resources.draining && budget.measure(&socket, &mut socket_use, now) {
-            if !budget.must_reset(socket_use, sockets, now) && !socket_use.is_stalled_for(PEER_SILENCE_MAX, now) {
+            let timeout = if has_descriptor { PEER_SILENCE_MAX } else { READING_TIME };
+            if socket_use.is_stalled_for(timeout, now) || budget.must_reset(&socket, socket_use, false, sockets, now) {
+                socket.reset_on_close();
+            } else if has_descriptor || !socket_use.has_delivered() {
                 self.scan.closed.push_back((socket, socket_use));
                 return socket_use.bytes();
             }
-            socket.reset_on_close();
         }
         budget.release(&mut socket_use);
-        resources.process.release_connection(resources.core);
         0
     }
 }

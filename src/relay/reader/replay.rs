@@ -113,7 +113,7 @@ impl Replays {
                 }
                 PageStep::Over => {
                     if consumers.subscriptions_mut().consumer_mut(conn).is_some_and(Consumer::end) {
-                        out.end_event_stream(conn, b": replay-complete\n\n");
+                        out.complete_event_stream(conn, b": replay-complete\n\n");
                     }
                     return;
                 }

@@ -9,7 +9,7 @@ use crate::engine::connection::membership::OnList;
 use crate::engine::connection::websocket::Silence;
 use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, HttpFault, Service};
-use crate::limits::{CLOSE_TIME, PEER_SILENCE_MAX};
+use crate::limits::{CLOSE_TIME, PEER_SILENCE_MAX, PROBE_ACK_TIME};
 
 impl<S: Service> ServiceHost<S> {
     /// Handles a connection's expired alarm and timeout, and schedules its next timer.
@@ -73,6 +73,7 @@ impl<S: Service> ServiceHost<S> {
         let (awake_since, draining) = (resources.clock.awake_since(), resources.draining);
         let Some(mut conn) = self.find(id) else { return };
         let is_read = conn.takes_input() && !conn.membership.is_on(OnList::Starved);
+        let was_probed = matches!(&conn.protocol, ProtocolState::WebSocket(protocol) if protocol.is_probed());
         let silence = conn.queue(|conn, out| match &mut conn.protocol {
             ProtocolState::WebSocket(protocol) if protocol.is_open() => {
                 Some(protocol.on_deadline(now, awake_since, is_read, out))
@@ -85,11 +86,12 @@ impl<S: Service> ServiceHost<S> {
                 conn.set_deadline(next);
                 conn.schedule_upload_check();
                 let ProtocolState::WebSocket(protocol) = &conn.protocol else { return };
-                let (is_probed, is_silent) = (protocol.is_probed(), protocol.is_silent());
-                if !is_probed && std::mem::take(&mut conn.flags.has_probe_timeout) {
-                    conn.socket.set_stall_timeout(Some(PEER_SILENCE_MAX));
-                }
-                if is_read && is_silent {
+                let is_silent = is_read && protocol.is_silent();
+                let has_missed_probe = is_silent && was_probed && !protocol.is_probed();
+                if has_missed_probe && conn.socket.unanswered_time().is_some_and(|time| time >= PROBE_ACK_TIME) {
+                    conn.socket.reset_on_close();
+                    conn.end(Ending::Silent);
+                } else if is_silent {
                     conn.raise_alarm();
                 }
             }
@@ -127,12 +129,16 @@ impl<S: Service> ServiceHost<S> {
     }
 
     fn on_linger_deadline(&mut self, id: ConnId) {
-        let now = self.now();
+        let (now, resources) = (self.now(), &self.context().resources);
+        let (keep_alive_time, draining) = (resources.limits.keep_alive_time, resources.draining);
         let Some(mut conn) = self.find(id) else { return };
         let (ClosePhase::Finishing(linger) | ClosePhase::Lingering(linger)) = conn.close_state.phase() else { return };
         let until = linger.deadline(conn.progress_at);
+        let awaits_reader = linger.is_response() && !draining && !conn.queue.is_empty();
         if linger.is_extensible() && !until.is_due(now) {
             conn.set_deadline(until);
+        } else if awaits_reader && !conn.progress_at.after(keep_alive_time).is_due(now) {
+            conn.set_deadline(linger.deadline(now));
         } else {
             conn.give_up(Ending::Complete);
         }

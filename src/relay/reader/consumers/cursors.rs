@@ -137,7 +137,7 @@ impl Consumers {
         } else {
             let id = format!("id: {}\n", cursors.last_cursor(&self.cursor));
             if self.subscriptions.consumer_mut(conn).is_some_and(Consumer::end) {
-                out.end_event_stream(conn, &[id.into_bytes(), cursor::closing("replay-complete", None)].concat());
+                out.complete_event_stream(conn, &[id.into_bytes(), cursor::closing("replay-complete", None)].concat());
             }
         }
     }
