@@ -2,31 +2,22 @@
 //!
 //! It uses no proxy and follows no redirects, so the token reaches only the named relay.
 
-use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use rustix::io::Errno;
-use socket2::{Domain, SockAddr, Socket, Type};
 use ureq::http::{self, Request, Response};
 use ureq::tls::TlsConfig;
 use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
+use ureq::unversioned::transport::{Connector, RustlsConnector};
 use ureq::{Agent, AsSendBody, Body, Error};
 
+use super::connection::{DEFAULT_TIMEOUT, SocketConnector};
 use crate::ops::https;
 use crate::ops::relay_url::RelayUrl;
 
-/// The default timeout for connecting and for each read.
-pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Ignores the error with which macOS refuses to set an option once the peer has closed the socket. Its remaining input
-/// can still be read, and no call on it blocks.
-pub(super) fn ignore_closed(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if Errno::from_io_error(&error) == Some(Errno::INVAL) { Ok(()) } else { Err(error) })
-}
+/// A connection that has been idle for this long is not reused, because its link may have died in the meantime.
+const IDLE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct HttpClient {
@@ -42,6 +33,7 @@ pub(super) struct RelayRequest<'a> {
     pub(super) target: &'a str,
     /// The body's media type and bytes.
     pub(super) body: Option<(&'a str, &'a [u8])>,
+    /// How long the relay may be silent. A write may make no progress for as long, or for the default timeout.
     pub(super) read_timeout: Duration,
 }
 
@@ -67,12 +59,12 @@ impl HttpClient {
             .max_redirects(0)
             .http_status_as_error(false)
             .timeout_connect(Some(DEFAULT_TIMEOUT))
+            .max_idle_age(IDLE_MAX)
             .tls_config(tls)
             .build();
-        let agent = match url.socket() {
-            Some(path) => Agent::with_parts(config, UnixConnector(path.to_owned()), DefaultResolver::default()),
-            None => config.into(),
-        };
+        let socket = SocketConnector { unix_path: url.socket().map(Path::to_owned) };
+        let connector = ().chain(socket).chain(RustlsConnector::default());
+        let agent = Agent::with_parts(config, connector, DefaultResolver::default());
         Self { agent, url }
     }
 
@@ -116,6 +108,7 @@ impl HttpClient {
         read_timeout: Duration,
     ) -> Result<Response<Body>, HttpSendError> {
         let request = self.agent.configure_request(request.map_err(HttpSendError::Invalid)?);
+        let request = request.timeout_per_write(Some(read_timeout.max(DEFAULT_TIMEOUT)));
         self.agent.run(request.timeout_per_read(Some(read_timeout)).build()).map_err(HttpSendError::Transport)
     }
 }
@@ -145,68 +138,29 @@ pub(super) fn tls_for_lock_holder(address: &str) -> TlsConfig {
     TlsConfig::builder().disable_verification(true).build()
 }
 
-pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
-    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // The write timeout also limits `connect` when the relay's accept queue is full.
-    socket.set_write_timeout(Some(DEFAULT_TIMEOUT))?;
-    socket.connect(&SockAddr::unix(path)?).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "the connection timed out"),
-        _ => error,
-    })?;
-    Ok(socket.into())
-}
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::{Read, Write};
+    use std::thread;
 
-/// Connects to a Unix socket, whatever the request's host.
-#[derive(Debug)]
-struct UnixConnector(PathBuf);
+    use super::*;
 
-#[derive(Debug)]
-struct UnixTransport {
-    stream: UnixStream,
-    buffers: LazyBuffers,
-}
-
-impl<In: Transport> Connector<In> for UnixConnector {
-    type Out = UnixTransport;
-
-    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<In>) -> Result<Option<UnixTransport>, Error> {
-        let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(UnixTransport { stream: connect(&self.0)?, buffers }))
-    }
-}
-
-impl Transport for UnixTransport {
-    fn buffers(&mut self) -> &mut dyn Buffers {
-        &mut self.buffers
-    }
-
-    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
-        ignore_closed(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
-        let output = self.buffers.output().get(..amount).unwrap_or_default();
-        self.stream.write_all(output).map_err(|error| transport_error(error, timeout.for_write()))
-    }
-
-    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        ignore_closed(self.stream.set_read_timeout(timeout.for_read().not_zero().map(|time| *time)))?;
-        let read = loop {
-            match self.stream.read(self.buffers.input_append_buf()) {
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                read => break read.map_err(|error| transport_error(error, timeout.for_read()))?,
+    /// The body fits in the kernel's default send buffer, and takes three times the read timeout to arrive.
+    #[test]
+    fn a_slow_upload_does_not_count_as_waiting_for_the_response() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        socket2::SockRef::from(&listener).set_recv_buffer_size(32 << 10).unwrap();
+        let url = RelayUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        thread::spawn(move || {
+            let (mut stream, mut block) = (listener.accept().unwrap().0, [0; 8 << 10]);
+            while stream.read(&mut block).is_ok_and(|count| count > 0 && block[count - 1] != b'!') {
+                thread::park_timeout(Duration::from_millis(24));
             }
-        };
-        self.buffers.input_appended(read);
-        Ok(read > 0)
-    }
-
-    /// Prevents connection reuse.
-    fn is_open(&mut self) -> bool {
-        false
-    }
-}
-
-fn transport_error(error: io::Error, timeout: NextTimeout) -> Error {
-    match error.kind() {
-        ErrorKind::WouldBlock | ErrorKind::TimedOut => Error::Timeout(timeout.reason),
-        _ => error.into(),
+            stream.write_all(b"HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\n\r\n").unwrap();
+        });
+        let body = [&vec![b'x'; 2 << 20][..], b"!"].concat();
+        let (body, read_timeout) = (Some(("text/plain", &body[..])), Duration::from_secs(2));
+        let request = RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/") };
+        assert_eq!(HttpClient::new(url, https::trusting(&[])).send(request, None).unwrap().status(), 202);
     }
 }

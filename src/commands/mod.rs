@@ -7,6 +7,7 @@ mod backup;
 mod check_config;
 #[cfg(feature = "client")]
 mod client;
+mod connection;
 mod copy_sessions;
 mod dead_letters;
 #[cfg(feature = "client")]

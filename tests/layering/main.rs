@@ -73,7 +73,7 @@ const BESIDES: &[(&str, &str)] = &[("relay", "store::history"), ("sessions", "st
 /// What has a home: the words that betray it, and where they may stand outside of unit tests.
 const HOMES: &[(&[&str], &[&str])] = &[
     (&["mio::"], &["engine/"]),
-    (&["socket2::"], &["engine/", "commands/http.rs"]),
+    (&["socket2::"], &["engine/", "commands/connection.rs"]),
     (
         &["Instant::now", ".elapsed()"],
         &[
@@ -133,13 +133,24 @@ const HOMES: &[(&[&str], &[&str])] = &[
     (&["async_nats::"], &["cluster/"]),
     (&["rusqlite::"], &["store/"]),
     (&["tokio::", "tokio_postgres::"], &["cluster/", "store/postgres", "store/accounts/postgres.rs", "store/leased/"]),
-    (&["ureq::"], &["auth/jwks.rs", "commands/http.rs", "commands/client/", "ops/https.rs", "store/push/gorush.rs"]),
+    (
+        &["ureq::"],
+        &[
+            "auth/jwks.rs",
+            "commands/connection.rs",
+            "commands/http.rs",
+            "commands/client/",
+            "ops/https.rs",
+            "store/push/gorush.rs",
+        ],
+    ),
     (
         &["std::net", "TcpListener", "TcpStream"],
         &[
             "admin/tail.rs",
             "base/listen_address.rs",
             "cluster/nats/payload.rs",
+            "commands/connection.rs",
             "commands/http.rs",
             "engine/",
             "ops/config.rs",

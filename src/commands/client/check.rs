@@ -15,7 +15,8 @@ use super::error::LinkError;
 use super::feed::Feed;
 use super::feed::message::ServerMessage;
 use super::link::RelayLink;
-use crate::commands::http::{DEFAULT_TIMEOUT, percent_encode};
+use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::commands::http::percent_encode;
 use crate::commands::terminal::printable;
 use crate::wire::json::{ObjectWriter, value_at};
 

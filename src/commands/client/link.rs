@@ -14,14 +14,15 @@ use super::error::{LinkError, RelayRefusal};
 use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::stream::{MESSAGE_BYTES_MAX, SseReader};
 use crate::base::text;
-use crate::commands::http::{DEFAULT_TIMEOUT, HttpClient, HttpSendError, RelayRequest};
+use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::commands::http::{HttpClient, HttpSendError, RelayRequest};
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::https;
 use crate::ops::relay_url::RelayUrl;
 
-/// The read timeout of a subscription. A relay sends something at least every 30 seconds.
-pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(75);
+/// The read timeout of an SSE stream. A relay sends a heartbeat at least every 25 seconds.
+pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Maximum bytes that are read of an error response.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;

@@ -35,7 +35,8 @@ pub(super) fn run(
     socket.subscribe(&[("filter", &String::from_utf8(filter.finish())?)])?;
     socket.send(&command)?;
     let end = Instant::now() + *wait;
-    while let Some(message) = socket.receive_until(end)? {
+    let lost = |error| format!("{error}; the agent may still act on {kind}, so check with `tail`");
+    while let Some(message) = socket.receive_until(end).map_err(lost)? {
         let attrs = EventAttributes::read(&message);
         // The command is the only request in flight, so any error frame refers to it.
         if attrs.kind == "error" {

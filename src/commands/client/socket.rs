@@ -1,10 +1,13 @@
 //! A blocking WebSocket client for the activity relay.
+//!
+//! A caller that waits for events or commands also checks the link: it pings the relay, and fails if not even one byte
+//! follows a ping. The pings also keep the relay from closing the connection during a long download.
 
 use std::fmt::Display;
-use std::io::{self, ErrorKind};
-use std::net::{TcpStream, ToSocketAddrs};
-use std::os::fd::OwnedFd;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustls::pki_types::CertificateDer;
@@ -15,23 +18,66 @@ use tungstenite::handshake::HandshakeError;
 use tungstenite::http::{HeaderValue, Uri};
 use tungstenite::protocol::WebSocketConfig;
 use tungstenite::stream::MaybeTlsStream;
-use tungstenite::{Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
+use tungstenite::{Bytes, Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
 
 use super::error::{LinkError, RelayRefusal};
 use super::stream::MESSAGE_BYTES_MAX;
-use crate::commands::http::{self, DEFAULT_TIMEOUT, ignore_closed};
+use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp, connect_unix, ignore_closed};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{ObjectWriter, value_at};
 
 pub(super) const CONSUMER_HELLO: &str =
     r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"aep-relay"},"capabilities":{}}"#;
 
+const PING_INTERVAL: Duration = Duration::from_secs(3);
+/// The link is dead if no byte arrives for this long after a ping.
+const PING_TIMEOUT: Duration = Duration::from_secs(7);
+
 /// A WebSocket that has exchanged `hello` with the relay.
 #[derive(Debug)]
 pub(super) struct RelaySocket {
-    socket: WebSocket<MaybeTlsStream<TcpStream>>,
+    socket: WebSocket<MaybeTlsStream<ReportingStream>>,
     /// A second handle to the socket, for setting timeouts and blocking mode.
     connection: TcpStream,
+    has_read: Arc<AtomicBool>,
+    next_ping: Instant,
+    /// When the link counts as dead, unless a byte arrives.
+    dead_at: Option<Instant>,
+}
+
+/// A socket that reports when it has read bytes, and then reads no more until its owner has cleared `has_read`. That
+/// lets the owner see progress, and send pings, in the middle of a large message.
+#[derive(Debug)]
+struct ReportingStream {
+    stream: TcpStream,
+    has_read: Arc<AtomicBool>,
+}
+
+impl Read for ReportingStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.has_read.load(Ordering::Relaxed) {
+            return Err(ErrorKind::WouldBlock.into());
+        }
+        self.stream.read(buffer).inspect(|count| self.has_read.store(*count > 0, Ordering::Relaxed))
+    }
+}
+
+impl Write for ReportingStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
+}
+
+/// The result of one read from a [`RelaySocket`].
+enum SocketInput {
+    Message(Utf8Bytes),
+    /// A control frame or part of a message has arrived, or a signal has interrupted the read.
+    Incomplete,
+    TimedOut,
 }
 
 impl RelaySocket {
@@ -48,9 +94,9 @@ impl RelaySocket {
             request.headers_mut().insert("authorization", token);
         }
         let stream = match url.socket() {
-            // `TcpStream`'s reads, writes and timeouts also work on a Unix stream socket.
-            Some(path) => http::connect(path).map(|stream| OwnedFd::from(stream).into()),
-            None => connect_tcp(request.uri(), if url.is_secure() { 443 } else { 80 }),
+            Some(path) => connect_unix(path),
+            None => resolve(request.uri(), if url.is_secure() { 443 } else { 80 })
+                .and_then(|addresses| connect_tcp(&addresses, DEFAULT_TIMEOUT)),
         };
         let stream = stream.map_err(|error| failed(&error))?;
         let connection = stream.try_clone().map_err(|error| failed(&error))?;
@@ -62,7 +108,16 @@ impl RelaySocket {
         #[expect(deprecated, reason = "selects ring, the only provider that is built")]
         let tls = ClientConfig::builder().with_root_certificates(trusted).with_no_client_auth();
         let tls = Some(Connector::Rustls(Arc::new(tls)));
-        let (socket, _) = client_tls_with_config(request, stream, Some(bounds), tls).map_err(|error| match error {
+        let has_read = Arc::new(AtomicBool::new(false));
+        let stream = ReportingStream { stream, has_read: Arc::clone(&has_read) };
+        let mut handshake = client_tls_with_config(request, stream, Some(bounds), tls);
+        let handshake = loop {
+            handshake = match handshake {
+                Err(HandshakeError::Interrupted(rest)) if has_read.swap(false, Ordering::Relaxed) => rest.handshake(),
+                finished => break finished,
+            };
+        };
+        let (socket, _) = handshake.map_err(|error| match error {
             HandshakeError::Failure(Error::Http(answer)) => {
                 let text = answer.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default();
                 LinkError::Refused(RelayRefusal::read(answer.status().as_u16(), &text))
@@ -70,7 +125,7 @@ impl RelaySocket {
             HandshakeError::Failure(error) => failed(&error),
             HandshakeError::Interrupted(_) => failed(&"the WebSocket handshake timed out"),
         })?;
-        let mut this = Self { socket, connection };
+        let mut this = Self { socket, connection, has_read, next_ping: Instant::now() + PING_INTERVAL, dead_at: None };
         this.send(hello)?;
         this.expect_frame("hello")?;
         Ok(this)
@@ -106,36 +161,86 @@ impl RelaySocket {
         }
     }
 
-    /// Returns the next message, or `None` if the relay has closed the connection. Fails after `read_timeout`.
-    pub(super) fn receive(&mut self, read_timeout: Duration) -> Result<Option<Utf8Bytes>, LinkError> {
-        let bounded = ignore_closed(self.connection.set_read_timeout(Some(read_timeout.max(Duration::from_millis(1)))));
-        bounded.map_err(|error| LinkError::Failed(error.to_string()))?;
+    /// Returns the next message, or `None` if the relay has closed the connection. Fails if no byte arrives for
+    /// `read_timeout`. Sends no pings, because their pongs would extend the wait.
+    fn receive(&mut self, read_timeout: Duration) -> Result<Option<Utf8Bytes>, LinkError> {
         loop {
-            match self.socket.read() {
-                Ok(Message::Text(text)) => return Ok(Some(text)),
-                Ok(_) => {}
-                // The process was suspended and has resumed.
-                Err(Error::Io(error)) if error.kind() == ErrorKind::Interrupted => {}
+            match self.read_within(read_timeout) {
+                Ok(SocketInput::Message(text)) => return Ok(Some(text)),
+                Ok(SocketInput::Incomplete) => {}
+                Ok(SocketInput::TimedOut) => return Err(connection_error(&Error::Io(ErrorKind::TimedOut.into()))),
                 Err(Error::ConnectionClosed | Error::AlreadyClosed) => return Ok(None),
                 Err(error) => return Err(connection_error(&error)),
             }
         }
     }
 
-    /// Returns the next message, or `None` at the deadline. Pings from the relay do not extend the wait.
-    pub(super) fn receive_until(&mut self, deadline: Instant) -> Result<Option<Utf8Bytes>, LinkError> {
-        use ErrorKind::{Interrupted, TimedOut, WouldBlock};
-        while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
-            ignore_closed(self.connection.set_read_timeout(Some(left)))
-                .map_err(|error| connection_error(&error.into()))?;
-            match self.socket.read() {
-                Ok(Message::Text(text)) => return Ok(Some(text)),
+    /// Returns the next message, or `None` if the relay has closed the connection. Fails if the link is dead.
+    pub(super) fn wait(&mut self) -> Result<Option<Utf8Bytes>, LinkError> {
+        loop {
+            match self.read_checking_link(PING_INTERVAL) {
+                Ok(SocketInput::Message(text)) => return Ok(Some(text)),
                 Ok(_) => {}
-                Err(Error::Io(error)) if matches!(error.kind(), Interrupted | TimedOut | WouldBlock) => {}
+                Err(Error::ConnectionClosed | Error::AlreadyClosed) => return Ok(None),
                 Err(error) => return Err(connection_error(&error)),
             }
         }
+    }
+
+    /// Returns the next message, or `None` at the deadline. Fails if the connection is closed or the link is dead.
+    pub(super) fn receive_until(&mut self, deadline: Instant) -> Result<Option<Utf8Bytes>, LinkError> {
+        while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+            if let SocketInput::Message(text) =
+                self.read_checking_link(left).map_err(|error| connection_error(&error))?
+            {
+                return Ok(Some(text));
+            }
+        }
         Ok(None)
+    }
+
+    /// Reads once, for at most `timeout`. Fails if a ping has gone unanswered for too long.
+    fn read_checking_link(&mut self, timeout: Duration) -> Result<SocketInput, Error> {
+        self.ping_if_due();
+        let due = self.dead_at.map_or(self.next_ping, |dead_at| dead_at.min(self.next_ping));
+        // Reading comes first, because the pong may have arrived while the caller was busy or suspended.
+        match self.read_within(timeout.min(due.saturating_duration_since(Instant::now())))? {
+            SocketInput::TimedOut if self.dead_at.is_some_and(|dead_at| Instant::now() >= dead_at) => {
+                Err(Error::Io(ErrorKind::TimedOut.into()))
+            }
+            input => Ok(input),
+        }
+    }
+
+    fn ping_if_due(&mut self) {
+        if Instant::now() >= self.next_ping {
+            // A read reports a failed connection, after the messages that preceded the failure.
+            let _left_to_read = self.socket.send(Message::Ping(Bytes::new()));
+            self.next_ping = Instant::now() + PING_INTERVAL;
+            self.dead_at.get_or_insert(Instant::now() + PING_TIMEOUT);
+        }
+    }
+
+    fn read_within(&mut self, timeout: Duration) -> Result<SocketInput, Error> {
+        ignore_closed(self.connection.set_read_timeout(Some(timeout.max(Duration::from_millis(1)))))?;
+        self.read()
+    }
+
+    fn read(&mut self) -> Result<SocketInput, Error> {
+        let result = self.socket.read();
+        let has_read = self.has_read.swap(false, Ordering::Relaxed);
+        if has_read {
+            self.dead_at = None;
+        }
+        match result {
+            Ok(Message::Text(text)) => Ok(SocketInput::Message(text)),
+            Ok(_) => Ok(SocketInput::Incomplete),
+            Err(Error::Io(error)) if error.kind() == ErrorKind::Interrupted => Ok(SocketInput::Incomplete),
+            Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => {
+                Ok(if has_read { SocketInput::Incomplete } else { SocketInput::TimedOut })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Closes the connection, and waits until the relay has confirmed it or `timeout` has passed without a message.
@@ -149,10 +254,11 @@ impl RelaySocket {
     pub(super) fn try_receive(&mut self) -> Option<Utf8Bytes> {
         self.connection.set_nonblocking(true).ok()?;
         let text = loop {
-            match self.socket.read() {
-                Ok(Message::Text(text)) => break Some(text),
-                Ok(_) => {}
-                Err(_) => break None,
+            self.ping_if_due();
+            match self.read() {
+                Ok(SocketInput::Message(text)) => break Some(text),
+                Ok(SocketInput::Incomplete) => {}
+                Ok(SocketInput::TimedOut) | Err(_) => break None,
             }
         };
         self.connection.set_nonblocking(false).ok()?;
@@ -160,19 +266,10 @@ impl RelaySocket {
     }
 }
 
-/// Connects to the first reachable address of the host. `port` applies if the URI has none.
-fn connect_tcp(uri: &Uri, port: u16) -> io::Result<TcpStream> {
+/// Returns the addresses of the host. `port` applies if the URI has none.
+fn resolve(uri: &Uri, port: u16) -> io::Result<Vec<SocketAddr>> {
     let host = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(port));
-    let mut connected = Err(io::Error::other("the host name does not resolve"));
-    for address in host.to_socket_addrs()? {
-        connected = TcpStream::connect_timeout(&address, DEFAULT_TIMEOUT);
-        if connected.is_ok() {
-            break;
-        }
-    }
-    let stream = connected?;
-    ignore_closed(stream.set_nodelay(true))?;
-    Ok(stream)
+    Ok(host.to_socket_addrs()?.collect())
 }
 
 fn connection_error(error: &Error) -> LinkError {

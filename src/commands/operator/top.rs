@@ -7,7 +7,7 @@ use super::entries::{CONNECTIONS, amount, cell};
 use crate::commands::client::interrupt;
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::show::OutputFormat;
-use crate::commands::http::DEFAULT_TIMEOUT;
+use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::commands::table::TextTable;
 use crate::commands::terminal::printable;
 use crate::wire::json::{Value, value_at};

@@ -6,7 +6,6 @@ use tungstenite::Utf8Bytes;
 use ureq::BodyReader;
 
 use super::error::LinkError;
-use super::link::FEED_READ_TIMEOUT;
 use super::socket::RelaySocket;
 use super::stream::SseReader;
 use message::ServerMessage;
@@ -47,7 +46,7 @@ impl Feed {
                 stream.read().map_err(|error| LinkError::Failed(format!("the connection failed: {error}")))
             }
             Self::Socket { socket, waiting, .. } => {
-                *waiting = socket.receive(FEED_READ_TIMEOUT)?;
+                *waiting = socket.wait()?;
                 Ok(waiting.is_some())
             }
         }

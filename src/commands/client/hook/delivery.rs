@@ -16,7 +16,7 @@ use super::session::SessionFiles;
 use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::notice;
-use crate::commands::http::DEFAULT_TIMEOUT;
+use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::ops::config::HookCommand;
 use crate::wire::json::{ObjectWriter, value_at};
 

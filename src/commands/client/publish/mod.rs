@@ -23,7 +23,7 @@ use super::show::OutputFormat;
 use crate::ops::config::Publication;
 use input::InputEvent;
 
-/// How long a failing request is retried.
+/// How long a failing request is retried, from its first failure.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
 const LINES: &str = "application/x-ndjson";
@@ -100,21 +100,20 @@ fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) 
 
 /// Publishes `events`, retrying connection failures and temporary refusals.
 fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkError> {
-    let begun = Instant::now();
+    let mut first_failure = None;
     let mut backoff = Backoff::default();
-    let mut is_reported = false;
     loop {
         let error = match link.publish(events, kind) {
             Ok(_) => return Ok(()),
             Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => return Err(LinkError::Refused(refusal)),
             Err(error) => error,
         };
-        if begun.elapsed() > RETRY_TIME {
-            return Err(error);
-        }
-        if !is_reported {
-            is_reported = true;
+        let failing_since = first_failure.get_or_insert_with(|| {
             notice(&format!("{error}; trying again for up to {RETRY_TIME:?}"));
+            Instant::now()
+        });
+        if failing_since.elapsed() > RETRY_TIME {
+            return Err(error);
         }
         backoff.pause(if let LinkError::Refused(refusal) = error { refusal.retry_after } else { None });
     }

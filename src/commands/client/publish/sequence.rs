@@ -12,7 +12,8 @@ use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::commands::client::error::LinkError;
 use crate::commands::client::feed::message::ServerMessage;
 use crate::commands::client::link::RelayLink;
-use crate::commands::http::{DEFAULT_TIMEOUT, percent_encode};
+use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::commands::http::percent_encode;
 use crate::wire::json::{ObjectWriter, value_at};
 
 /// How long to wait for the lock. It exceeds the time for which the lock's holder retries an unreachable relay.

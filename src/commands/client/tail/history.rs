@@ -1,9 +1,10 @@
 //! Reads the pages of `/history` that match the filter of `tail`.
 
+use std::time::Duration;
+
 use super::subscription::TailSubscription;
 use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::commands::client::error::LinkError;
-use crate::commands::client::link::FEED_READ_TIMEOUT;
 use crate::commands::http::percent_encode;
 use crate::wire::json::{Value, value_at};
 
@@ -11,6 +12,8 @@ use crate::wire::json::{Value, value_at};
 const PAGE_ITEMS_MAX: usize = 1000;
 /// Events per page in a search for a session's last position.
 const POSITION_PAGE_EVENTS: usize = 20;
+/// How long the relay may search for a page's items before it sends the first byte.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// What the pages of `/history` report besides their items.
 #[derive(Default)]
@@ -100,7 +103,7 @@ impl<'a> HistoryClient<'a> {
         let (mut target, mut items) = (first.clone(), Vec::new());
         loop {
             // Without an index for the filter, the relay may have to search all of its events.
-            let text = self.subscription.link.get_within(&target, FEED_READ_TIMEOUT)?;
+            let text = self.subscription.link.get_within(&target, SEARCH_TIMEOUT)?;
             let page =
                 value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
             let word = |name| Some(page.member(name)?.string()?.into_owned());

@@ -1,0 +1,133 @@
+//! Opens the commands' connections over TCP or a Unix socket, and makes them usable for HTTP.
+//!
+//! Every timeout here measures the time without progress, so a large transfer on a slow link never reaches one.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::io::Errno;
+use socket2::{Domain, SockAddr, SockRef, Socket, TcpKeepalive, Type};
+use ureq::Error;
+use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
+
+/// The default timeout for connecting, and for each read and write.
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The kernel probes a connection that has been silent for this long, and repeats the probe at this interval.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The connection fails after this many unanswered probes, which is after 15 seconds of silence.
+const KEEPALIVE_PROBES: u32 = 4;
+
+/// Ignores the error with which macOS refuses to set an option once the peer has closed the socket. Its remaining input
+/// can still be read, and no call on it blocks.
+pub(super) fn ignore_closed(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if Errno::from_io_error(&error) == Some(Errno::INVAL) { Ok(()) } else { Err(error) })
+}
+
+/// Connects to a Unix socket. `TcpStream`'s reads, writes and timeouts work on any stream socket.
+pub(super) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // The write timeout also limits `connect` when the relay's accept queue is full.
+    socket.set_write_timeout(Some(DEFAULT_TIMEOUT))?;
+    socket.connect(&SockAddr::unix(path)?).map_err(|error| match error.kind() {
+        ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "the connection timed out"),
+        _ => error,
+    })?;
+    Ok(OwnedFd::from(socket).into())
+}
+
+/// Connects to the first reachable address. The addresses share `timeout` equally.
+///
+/// The kernel fails the connection when its peer has vanished. That needs no help from the relay, and never mistakes a
+/// relay that takes long to respond for a dead link.
+pub(super) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
+    let share = timeout.div_f64(addresses.len().max(1) as f64).max(Duration::from_millis(1));
+    let mut connected = Err(io::Error::other("the host name does not resolve"));
+    for address in addresses {
+        connected = TcpStream::connect_timeout(address, share);
+        if connected.is_ok() {
+            break;
+        }
+    }
+    let stream = connected?;
+    ignore_closed(stream.set_nodelay(true))?;
+    let socket = SockRef::from(&stream);
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
+    ignore_closed(socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES)))?;
+    // Some emulators and sandboxes lack these options. The read and write timeouts still apply there.
+    #[cfg(target_os = "linux")]
+    let _unsupported = (
+        // The kernel sends no probes while data is unacknowledged, so that needs the same limit.
+        socket.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL * (KEEPALIVE_PROBES + 1))),
+        // Otherwise a write returns with megabytes unsent, and their transfer counts as waiting for the response.
+        socket.set_tcp_notsent_lowat(32 << 10),
+    );
+    Ok(stream)
+}
+
+/// Connects an HTTP client to the request's host, or to a Unix socket whatever the host.
+#[derive(Debug)]
+pub(super) struct SocketConnector {
+    pub(super) unix_path: Option<PathBuf>,
+}
+
+#[derive(Debug)]
+pub(super) struct SocketTransport {
+    stream: TcpStream,
+    buffers: LazyBuffers,
+}
+
+impl<In: Transport> Connector<In> for SocketConnector {
+    type Out = SocketTransport;
+
+    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<In>) -> Result<Option<SocketTransport>, Error> {
+        let stream = match &self.unix_path {
+            Some(path) => connect_unix(path)?,
+            None => connect_tcp(&details.addrs, details.timeout.not_zero().map_or(DEFAULT_TIMEOUT, |time| *time))
+                .map_err(|error| transport_error(error, details.timeout))?,
+        };
+        let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
+        Ok(Some(SocketTransport { stream, buffers }))
+    }
+}
+
+impl Transport for SocketTransport {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        ignore_closed(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
+        let output = self.buffers.output().get(..amount).unwrap_or_default();
+        self.stream.write_all(output).map_err(|error| transport_error(error, timeout.for_write()))
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        ignore_closed(self.stream.set_read_timeout(timeout.for_read().not_zero().map(|time| *time)))?;
+        let read = loop {
+            match self.stream.read(self.buffers.input_append_buf()) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                read => break read.map_err(|error| transport_error(error, timeout.for_read()))?,
+            }
+        };
+        self.buffers.input_appended(read);
+        Ok(read > 0)
+    }
+
+    /// Returns whether the connection can carry another request: it has not ended, and has no unread input.
+    fn is_open(&mut self) -> bool {
+        self.stream.set_nonblocking(true).is_ok()
+            && self.stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+            && self.stream.set_nonblocking(false).is_ok()
+    }
+}
+
+fn transport_error(error: io::Error, timeout: NextTimeout) -> Error {
+    match error.kind() {
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => Error::Timeout(timeout.reason),
+        _ => error.into(),
+    }
+}
