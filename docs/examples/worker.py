@@ -7,6 +7,7 @@ The worker runs one task at a time and renews its lease while the task runs.
 On SIGTERM, it finishes that task and exits.
 """
 
+import io
 import json
 import os
 import signal
@@ -40,6 +41,8 @@ SUBSCRIPTION = {
     "ack_timeout_ms": 30_000,
 }
 NETWORK_ERRORS = (OSError, HTTPException)
+HEARTBEAT_MS = 5000
+SILENCE_SECONDS = 15  # A connection that makes no progress for this long is dead.
 
 # Tasks for the main thread. None makes it stop, and a string is a fatal error.
 inbox: SimpleQueue[Event | str | None] = SimpleQueue()
@@ -92,7 +95,12 @@ def send(*events: Event) -> Event:
         drain = {"worker_id": WORKER_ID, "draining": True}
         batch.append(envelope("session.heartbeat", drain))
     body = "\n".join(json.dumps(event) for event in [*batch, *events]).encode()
-    with urlopen(Request(URL, body, HEADERS), timeout=30) as response:
+    # The timeout applies to each block of a file, but to the whole of a bytes object.
+    headers = {**HEADERS, "Content-Length": str(len(body))}
+    request = Request(URL, io.BytesIO(body), headers)
+    # Up to 4 MiB can still be in the kernel's buffer. Allow 32 KiB/s for that.
+    timeout = SILENCE_SECONDS + min(len(body), 4 << 20) / (32 << 10)
+    with urlopen(request, timeout=timeout) as response:
         outcome: Event = json.load(response)
     for failure in outcome["errors"]:
         failure["event_index"] -= len(batch)  # Make it an index into `events`.
@@ -178,10 +186,10 @@ def is_narrower(other: Event) -> bool:
 
 def listen() -> None:
     """Receive tasks until the stream ends or three heartbeats are missing."""
-    url = f"{URL}&worker_id={WORKER_ID}"
+    url = f"{URL}&worker_id={WORKER_ID}&heartbeat_interval_ms={HEARTBEAT_MS}"
     if has_connected.is_set():  # Tell the relay that this process has not restarted.
         url += "&resume=" + ",".join(map(str, held.copy()))
-    with urlopen(Request(url, headers=HEADERS), timeout=45) as stream:
+    with urlopen(Request(url, headers=HEADERS), timeout=SILENCE_SECONDS) as stream:
         has_connected.set()
         post(envelope("subscription.requested", SUBSCRIPTION))  # Safe to repeat.
         for line in stream:
