@@ -1,5 +1,8 @@
 //! The reference client and the relay, each written from the contract alone; the WebSockets are `tungstenite`'s.
 
+use std::io::Write;
+use std::net::TcpListener;
+use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -75,4 +78,28 @@ fn a_phone_asks_and_watches_and_so_it_does_again_with_the_next_process() {
         (desktop, phone) = pair.until_lost();
         assert!(!desktop.link().is_ready() && !phone.link().is_ready());
     }
+}
+
+#[test]
+fn part_of_a_frame_counts_as_the_answer_to_a_heartbeat() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("ws://{}", listener.local_addr().unwrap());
+    let relay = thread::spawn(move || {
+        let mut socket = tungstenite::accept(listener.accept().unwrap().0).unwrap();
+        socket.read().unwrap();
+        socket.send(json!({"type": "registered"}).to_string().into()).unwrap();
+        socket
+    });
+    let mut phone = Runner::new(&url, "secret", "mobile", Phone::new("p", "d", chance)).unwrap();
+    wait_until("the phone registers", || phone.next(Duration::ZERO).unwrap().is_some());
+    let mut socket = relay.join().unwrap();
+    // Skip ahead to the first heartbeat.
+    let link = phone.device.link();
+    assert!(link.step(link.due()).is_some());
+    let dead_at = link.due();
+    socket.get_mut().write_all(b"\x81\x64{").unwrap();
+    wait_until("the link is no longer in doubt", || {
+        assert_eq!(phone.next(Duration::ZERO).unwrap(), None);
+        phone.device.link().due() > dead_at
+    });
 }

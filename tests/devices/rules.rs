@@ -72,15 +72,16 @@ fn revisions(wishes: &[(u64, Wish)]) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn desktop_watchdog_beats_every_15_s_and_gives_a_dead_link_up_at_60_s() {
+fn a_link_is_dropped_if_no_byte_follows_a_heartbeat_within_10_s() {
     let mut desktop = desktop();
     let heartbeat = || Wish::Send(json!({"type": "heartbeat"}).to_string());
-    let wishes = run(&mut desktop, &mut ms(0), 60_000);
-    assert_eq!(wishes, [(15_000, heartbeat()), (30_000, heartbeat()), (45_000, heartbeat()), (60_000, Wish::Drop)]);
-    // Any frame counts, a ping too.
+    let wishes = run(&mut desktop, &mut ms(0), 25_000);
+    assert_eq!(wishes, [(15_000, heartbeat()), (25_000, Wish::Drop)]);
+    // Any input counts, also a ping or part of a frame.
     let mut desktop = self::desktop();
-    desktop.heard(ms(15_001), &Value::Null);
-    assert_eq!(run(&mut desktop, &mut ms(0), 74_999).last(), Some(&(60_000, heartbeat())));
+    run(&mut desktop, &mut ms(0), 24_999);
+    desktop.heard(ms(24_999), &Value::Null);
+    assert_eq!(run(&mut desktop, &mut ms(24_999), 40_000), [(30_000, heartbeat()), (40_000, Wish::Drop)]);
 }
 
 #[test]
@@ -302,7 +303,12 @@ fn a_phone_renews_its_lease_every_20_s_and_takes_it_again_on_a_new_connection() 
         let renewal = |wish: &Wish| matches!(wish, Wish::Send(frame) if frame.contains("\"active\":true"));
         wishes.iter().filter(|(_, wish)| renewal(wish)).map(|(at, _)| *at).collect()
     };
-    assert_eq!(renewals(&run(&mut phone, &mut ms(0), 45_000)), [0, 20_000, 40_000]);
+    let (mut now, mut wishes) = (ms(0), Vec::new());
+    for until in [15_000, 30_000, 45_000] {
+        wishes.extend(run(&mut phone, &mut now, until));
+        phone.heard(now, &json!({"type": "pong"}));
+    }
+    assert_eq!(renewals(&wishes), [0, 20_000, 40_000]);
     phone.link().lost(ms(45_000));
     register(&mut phone, ms(45_100), &json!({"type": "resumed"}));
     assert_eq!(renewals(&run(&mut phone, &mut ms(45_100), 50_000)), [45_100]);

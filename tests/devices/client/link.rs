@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// To connect may take so long, and so may the answer to a registration.
+/// To connect may take so long, and so may the answer to a registration or a heartbeat.
 pub const ANSWER_TIME: Duration = Duration::from_secs(10);
-/// How often the link is looked at; each look sends a heartbeat.
-const LOOK_INTERVAL: Duration = Duration::from_secs(15);
-/// A link is dead if nothing came for longer.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A link that was ready for so long makes up for the failures before it.
 const STEADY_TIME: Duration = Duration::from_secs(30);
 
@@ -38,7 +35,7 @@ pub trait Device {
     /// When [`Device::step`] has something new to say, if nothing comes before.
     fn due(&self) -> Duration;
 
-    /// A frame came, or a ping: that one is null.
+    /// Receives a frame. A ping, or part of a frame, is null.
     fn heard(&mut self, now: Duration, frame: &Value);
 }
 
@@ -59,10 +56,10 @@ pub struct Link {
     /// Answers a random number from 0 to 1.
     chance: fn() -> f64,
     state: State,
-    /// When the state is over, or the link is looked at.
+    /// When the state is over, or the next heartbeat is sent.
     due: Duration,
-    /// When the last frame came.
-    heard: Duration,
+    /// When the link counts as dead, unless a byte arrives. Set by each heartbeat.
+    dead_at: Option<Duration>,
     failures: u32,
 }
 
@@ -73,8 +70,7 @@ impl Link {
         if let Some(desktop) = desktop {
             register["targetDesktopDeviceId"] = desktop.into();
         }
-        let start = Duration::ZERO;
-        Self { register, chance, state: State::Waiting, due: start, heard: start, failures: 0 }
+        Self { register, chance, state: State::Waiting, due: Duration::ZERO, dead_at: None, failures: 0 }
     }
 
     /// Whether the relay has registered the device on this connection.
@@ -84,12 +80,12 @@ impl Link {
 
     /// See [`Device::due`].
     pub fn due(&self) -> Duration {
-        self.due
+        self.dead_at.map_or(self.due, |dead_at| dead_at.min(self.due))
     }
 
     /// See [`Device::step`].
     pub fn step(&mut self, now: Duration) -> Option<Wish> {
-        if now < self.due {
+        if now < self.due() {
             return None;
         }
         match self.state {
@@ -101,8 +97,9 @@ impl Link {
                 self.enter(State::Registering, now + ANSWER_TIME);
                 Some(Wish::Send(self.register.to_string()))
             }
-            State::Ready { .. } if now.saturating_sub(self.heard) <= SILENCE_MAX => {
-                self.due = now + LOOK_INTERVAL;
+            State::Ready { .. } if self.dead_at.is_none() => {
+                self.due = now + HEARTBEAT_INTERVAL;
+                self.dead_at = Some(now + ANSWER_TIME);
                 Some(Wish::Send(json!({"type": "heartbeat"}).to_string()))
             }
             State::Connecting | State::Registering | State::Ready { .. } => Some(Wish::Drop),
@@ -112,6 +109,7 @@ impl Link {
     fn enter(&mut self, state: State, due: Duration) {
         self.state = state;
         self.due = due;
+        self.dead_at = None;
     }
 
     /// The socket is connected.
@@ -133,7 +131,7 @@ impl Link {
 
     /// See [`Device::heard`]. The token of a registration resumes the next ones, until the relay does not know it.
     pub fn heard(&mut self, now: Duration, frame: &Value) {
-        self.heard = now;
+        self.dead_at = None;
         if self.state != State::Registering {
             return;
         }
@@ -141,7 +139,7 @@ impl Link {
             if let Some(token) = frame.get("resumeToken") {
                 self.register["resumeToken"] = token.clone();
             }
-            self.enter(State::Ready { since: now }, now + LOOK_INTERVAL);
+            self.enter(State::Ready { since: now }, now + HEARTBEAT_INTERVAL);
         } else if frame["code"] == "invalidResume"
             && let Some(register) = self.register.as_object_mut()
         {

@@ -6,6 +6,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
 use tungstenite::client::{ClientRequestBuilder, client_with_config};
 use tungstenite::http::Uri;
@@ -70,8 +71,11 @@ impl<D: Device> Runner<D> {
 
     /// Does what is due, then waits for a frame until something else is.
     fn turn(&mut self, end: Duration) -> Result<Option<Value>, Lost> {
+        // The answer to a heartbeat may have arrived during a long send, or while the caller was busy.
+        self.await_input(Duration::ZERO)?;
         while let Some(wish) = self.device.step(self.now()) {
             self.fulfil(wish)?;
+            self.await_input(Duration::ZERO)?;
         }
         let now = self.now();
         let wait = end.min(self.device.due()).saturating_sub(now).max(Duration::from_millis(1));
@@ -79,8 +83,11 @@ impl<D: Device> Runner<D> {
             thread::park_timeout(wait);
             return Ok(None);
         };
-        socket.get_ref().set_read_timeout(Some(wait))?;
-        let frame = match socket.read() {
+        // A blocking read would hide the progress of a large frame, and delay the heartbeats until its end.
+        socket.get_ref().set_nonblocking(true)?;
+        let read = socket.read();
+        socket.get_ref().set_nonblocking(false)?;
+        let frame = match read {
             Ok(Message::Text(text)) => serde_json::from_str(&text)?,
             Ok(Message::Close(reason)) => {
                 // The relay waits for our goodbye.
@@ -89,12 +96,25 @@ impl<D: Device> Runner<D> {
             }
             // The next call answers a ping.
             Ok(_) => Value::Null,
-            Err(tungstenite::Error::Io(error)) if is_silence(error.kind()) => return Ok(None),
+            Err(tungstenite::Error::Io(error)) if is_silence(error.kind()) => {
+                return self.await_input(wait).map(|()| None);
+            }
             Err(error) => return Err(error.into()),
         };
         let now = self.now();
         self.device.heard(now, &frame);
         Ok(Some(frame).filter(|frame| !frame.is_null() && frame["type"] != "pong"))
+    }
+
+    /// Waits up to `timeout` for a byte, without reading it. Tells the device if there is one.
+    fn await_input(&mut self, timeout: Duration) -> Result<(), Lost> {
+        let Some(socket) = &self.socket else { return Ok(()) };
+        let mut sockets = [PollFd::new(socket.get_ref(), PollFlags::IN)];
+        if matches!(poll(&mut sockets, Some(&timeout.try_into()?)), Ok(1..)) {
+            let now = self.now();
+            self.device.heard(now, &Value::Null);
+        }
+        Ok(())
     }
 
     fn fulfil(&mut self, wish: Wish) -> Result<(), Lost> {
@@ -116,6 +136,9 @@ impl<D: Device> Runner<D> {
         let address = addresses.next().ok_or("the host has no address")?;
         let stream = TcpStream::connect_timeout(&address, ANSWER_TIME)?;
         stream.set_nodelay(true)?;
+        // Otherwise a heartbeat can wait in the kernel behind megabytes of an earlier frame.
+        #[cfg(target_os = "linux")]
+        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10)?;
         stream.set_read_timeout(Some(ANSWER_TIME))?;
         stream.set_write_timeout(Some(ANSWER_TIME))?;
         let config = WebSocketConfig::default().max_frame_size(Some(FRAME_MAX));
