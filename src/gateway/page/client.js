@@ -25,7 +25,7 @@
  *
  * @typedef {object} Status
  * @property {"connecting" | "replaying" | "live" | "reconnecting" | "failed" | "closed"} state
- * @property {string} [reason] Why the client is reconnecting, or has failed.
+ * @property {string} [reason] Why the client is reconnecting or has failed, or "behind" if events arrive late.
  *
  * @typedef {object} Gap
  * @property {string} reason "evicted", "unknown-cursor" or "dropped".
@@ -57,8 +57,15 @@
 /** The reconnection delay doubles from the first to the second value, in milliseconds. */
 const RETRY_MIN_MS = 250;
 const RETRY_MAX_MS = 10_000;
-/** A connection that is silent for one interval gets a ping. After three intervals it is replaced. */
-const SILENCE_MS = 15_000;
+/** Milliseconds from a pong to the next ping, and between the checks of a connection that has not answered. */
+const PING_MS = 3000;
+const CHECK_MS = 2000;
+/** A connection is behind if a ping or a replay takes this many checks. */
+const BEHIND_CHECKS = 2;
+/** A connection is replaced after this many checks without progress. The token function gets more time. */
+const SILENT_CHECKS = { open: 5, connecting: 8, token: 22 };
+/** An HTTP request is abandoned if no byte arrives for this many milliseconds. */
+const STALL_MS = 10_000;
 const REPLY_TIMEOUT_MS = 10_000;
 /** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
 const REMEMBERED_MAX = 50_000;
@@ -83,6 +90,72 @@ export class RelayError extends Error {
   }
 }
 
+/** Pings over one WebSocket, and reports when it is behind or silent. It counts checks, so a suspended page sees neither. */
+class LinkMonitor {
+  /** Set once the socket is open. @type {WebSocket | undefined} */
+  socket;
+  #checksLeft = SILENT_CHECKS.token;
+  #unsentBytes = 0;
+  #lastPing = 0;
+  #unansweredPings = 0;
+  /** The checks since a replay began, or `undefined` outside a replay. @type {number | undefined} */
+  #replayChecks;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+  #handlers;
+
+  /** @param {AbortSignal} signal @param {{onBehind: () => void, onTimeout: () => void}} handlers */
+  constructor(signal, handlers) {
+    this.#handlers = handlers;
+    this.#schedule(CHECK_MS);
+    signal.addEventListener("abort", () => clearTimeout(this.#timer));
+  }
+
+  get isReplaying() {
+    return this.#replayChecks !== undefined;
+  }
+
+  set isReplaying(isReplaying) {
+    this.#replayChecks = isReplaying ? (this.#replayChecks ?? 0) : undefined;
+  }
+
+  get isBehind() {
+    return Math.max(this.#unansweredPings, this.#replayChecks ?? 0) > BEHIND_CHECKS;
+  }
+
+  /** Restarts the timeout. */
+  progress(checks = SILENT_CHECKS.open) {
+    this.#checksLeft = checks;
+  }
+
+  /** Handles a pong. A pong waits behind the queued events, so its delay is also theirs. @param {number} ping */
+  pong(ping) {
+    this.#unansweredPings = this.#lastPing - ping;
+    // Browsers slow a background tab's long chains of timers to one a minute. A message starts a new chain.
+    if (!this.#unansweredPings && !this.isReplaying) this.#schedule(PING_MS);
+  }
+
+  /** @param {number} delayMs */
+  #schedule(delayMs) {
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#check(), delayMs);
+  }
+
+  #check() {
+    this.#schedule(CHECK_MS);
+    // A ping also waits behind a large command that is being sent.
+    const unsentBytes = this.socket?.bufferedAmount ?? 0;
+    if (unsentBytes < this.#unsentBytes) this.progress();
+    this.#unsentBytes = unsentBytes;
+    if (--this.#checksLeft <= 0) return this.#handlers.onTimeout();
+    if (this.socket?.readyState !== WebSocket.OPEN) return;
+    this.socket.send(JSON.stringify({ type: "ping", t: ++this.#lastPing }));
+    this.#unansweredPings++;
+    if (this.#replayChecks !== undefined) this.#replayChecks++;
+    if (this.isBehind) this.#handlers.onBehind();
+  }
+}
+
 export class RelayClient {
   /** The position from which the stream resumes. */
   cursor = "now";
@@ -93,11 +166,17 @@ export class RelayClient {
   #agent;
   /** @type {Subscription} */
   #subscription = {};
-  /** Set from the relay's confirmation of the subscription until the connection ends. @type {WebSocket | undefined} */
+  /** Set while the connection can carry requests. @type {WebSocket | undefined} */
   #socket;
   /** Ends the current connection attempt, or the delay before the next one. */
   #attempt = new AbortController();
   #failures = 0;
+  /** Whether a replay has timed out. That suggests an event too large for the link, rather than a dead link. */
+  #hasStalled = false;
+  /** Whether missed events are being read over HTTP. The connection has no subscription until that ends. */
+  #isDownloading = false;
+  /** The page key, which outlives a timeout: the browser's idle HTTP connections are probably dead too. @type {string | null | undefined} */
+  #key;
   /** The events received on this connection since the last cursor. @type {Set<string>} */
   #uncovered = new Set();
   /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
@@ -131,6 +210,7 @@ export class RelayClient {
   /** Closes the connection and stops reconnecting. */
   close() {
     this.#restart();
+    this.#key = undefined;
     this.#report({ state: "closed" });
   }
 
@@ -171,9 +251,10 @@ export class RelayClient {
     const deadline = performance.now() + timeoutMs;
     const { filter, capture } = this.#subscription;
     const acks = { type: "subscribe", id: randomId(), filter: { type: ACK_TYPES, cause: id }, capture };
+    // A filter or a download could hide the acknowledgement, so subscribe to it before the agent can send it.
+    const subscribes = (await this.#connected(deadline)) && (filter || this.#isDownloading);
     try {
-      // A filter could hide the acknowledgement, so subscribe to it before the agent can send it.
-      if (filter && (await this.#connected(deadline))) await this.#request(acks, (reply) => reply.id === acks.id, deadline);
+      if (subscribes) await this.#request(acks, (reply) => reply.id === acks.id, deadline);
       if (!(await this.#connected(deadline)))
         return { id, state: "undelivered", reason: "not-connected", detail: "not connected to the relay" };
       const agent = this.#agent;
@@ -183,20 +264,24 @@ export class RelayClient {
         cause === id && (type === "error" || (ACK_TYPES.includes(type) && session === command.session));
       return outcomeOf(id, await this.#request(event, isReply, deadline));
     } finally {
-      if (filter) this.#socket?.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
+      if (subscribes) this.#socket?.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
     }
   }
 
   /** @param {PageQuery} query @param {string} [session] */
   async #get({ filter, capture, limit, before, since, until, signal }, session) {
-    const url = new URL("history", this.#url);
-    const parameters = { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until };
-    for (const [name, value] of Object.entries(parameters))
-      if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
-    const token = await this.#token();
-    const response = await fetch(url, { signal, headers: token ? { authorization: `Bearer ${token}` } : {} });
+    const url = this.#address("history", { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until });
+    const response = await fetchWhole(url, { signal, headers: authorization(await this.#token()) });
     if (!response.ok) throw new RelayError(response.status, (await response.json().catch(() => null)) ?? {});
     return response.text();
+  }
+
+  /** @param {string} path @param {Record<string, unknown>} parameters */
+  #address(path, parameters) {
+    const url = new URL(path, this.#url);
+    for (const [name, value] of Object.entries(parameters))
+      if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
+    return url;
   }
 
   /**
@@ -215,59 +300,112 @@ export class RelayClient {
     this.#attempt.abort();
     this.#attempt = new AbortController();
     this.#socket = undefined;
+    this.#isDownloading = false;
     return this.#attempt.signal;
   }
 
-  async #open() {
+  async #open(afterTimeout = false) {
     const signal = this.#restart();
-    /** @type {WebSocket | undefined} */
-    let socket;
-    let silences = 0;
     // After a sleep or a change of network, a dead connection may never report its end.
-    const watchdog = setInterval(() => {
-      if (++silences >= 3) this.#retry("timeout");
-      else this.#socket?.send('{"type":"ping"}');
-    }, SILENCE_MS);
-    signal.addEventListener("abort", () => {
-      clearInterval(watchdog);
-      socket?.close();
+    const monitor = new LinkMonitor(signal, {
+      onBehind: () => this.#socket && this.status.reason !== "behind" && this.#report({ state: "replaying", reason: "behind" }),
+      onTimeout: () => {
+        this.#hasStalled ||= monitor.isReplaying;
+        this.#retry("timeout");
+      },
     });
+    /** @type {WebSocket} */
+    let socket;
+    /** @type {string} */
+    let token;
     try {
-      const token = await this.#token();
-      const key = token ? null : await this.#pageKey(signal);
+      token = await this.#token();
+      monitor.progress(SILENT_CHECKS.connecting);
+      const key = token ? null : (this.#key ??= await this.#pageKey(signal));
       if (signal.aborted) return;
-      const url = new URL("socket", this.#url);
-      url.protocol = url.protocol.replace("http", "ws");
       // Browsers cannot set headers on a WebSocket.
-      if (token) url.searchParams.set("access_token", token);
-      if (key) url.searchParams.set("page_key", key);
+      const url = this.#address("socket", { access_token: token || null, page_key: key });
+      url.protocol = url.protocol.replace("http", "ws");
       socket = new WebSocket(url);
     } catch (error) {
       if (!signal.aborted) this.#retry(String(error));
       return;
     }
-    const opened = socket;
-    for (const key of this.#uncovered) this.#repeats.add(key);
-    this.#uncovered.clear();
-    socket.onopen = () => {
+    signal.addEventListener("abort", () => socket.close());
+    const downloads = afterTimeout && this.#hasStalled && this.cursor !== "now";
+    const subscribe = () => {
       const { filter, capture } = this.#subscription;
+      this.#expectRepeats();
+      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.cursor, filter, capture }));
+    };
+    socket.onopen = () => {
       const identity = { agent: this.#agent };
-      opened.send(JSON.stringify({ type: "hello", versions: ["0.1"], role: "consumer", identity, capabilities: {} }));
-      opened.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.cursor, filter, capture }));
+      socket.send(JSON.stringify({ type: "hello", versions: ["0.1"], role: "consumer", identity, capabilities: {} }));
+      monitor.socket = socket;
+      if (!downloads) subscribe();
     };
     socket.onmessage = ({ data }) => {
       if (signal.aborted) return;
-      silences = 0;
+      monitor.progress();
       /** @type {Message} */
       const message = JSON.parse(data);
       // A listener only resolves a promise, so its request continues after the message has been handled below.
       for (const listener of this.#listeners) listener(message);
-      if (message.type.includes(".")) this.#deliver(/** @type {RelayEvent} */ (message), data);
-      else this.#handle(message, opened);
+      if (message.type.includes(".")) return this.#deliver(/** @type {RelayEvent} */ (message), data);
+      this.#handle(message, socket, monitor);
+      if (downloads && message.type === "hello" && !signal.aborted)
+        this.#download(socket, monitor, token, signal).then(() => signal.aborted || subscribe());
     };
     socket.onclose = ({ reason }) => {
       if (!signal.aborted) this.#retry(reason || (this.#socket ? "connection-lost" : "cannot-connect"));
     };
+  }
+
+  /** Prepares for a resume, which sends the events since the cursor again. */
+  #expectRepeats() {
+    for (const key of this.#uncovered) this.#repeats.add(key);
+    this.#uncovered.clear();
+  }
+
+  /**
+   * Reads the missed events over HTTP. A WebSocket shows no progress within a message, so a large event on a slow link
+   * looks like a dead link there. After a failure, the subscription continues from wherever the download ended.
+   * @param {WebSocket} socket @param {LinkMonitor} monitor @param {string} token @param {AbortSignal} signal
+   */
+  async #download(socket, monitor, token, signal) {
+    const { filter, capture } = this.#subscription;
+    const url = this.#address("stream", { cursor: this.cursor, cursor_events: 1, live: 0, filter: filter && JSON.stringify(filter), capture });
+    const parse = sseParser(({ id, event, data }) => {
+      if (signal.aborted) return;
+      try {
+        if (data && !event) this.#deliver(JSON.parse(data), data);
+        else if (event === "gap" || event === "dropped") this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
+      } catch (error) {
+        // As on the WebSocket, an error in the page's handler does not end the stream.
+        setTimeout(() => {
+          throw error;
+        });
+      }
+      if (id && !signal.aborted) this.#advance(id);
+    });
+    this.#expectRepeats();
+    this.#socket = socket;
+    this.#isDownloading = monitor.isReplaying = true;
+    this.#report({ state: "replaying" });
+    const onBytes = (/** @type {Uint8Array} */ bytes, /** @type {Response} */ { ok }) => {
+      monitor.progress();
+      if (ok) parse(bytes);
+    };
+    await fetchChunks(url, { signal, headers: authorization(token) }, STALL_MS, onBytes).catch(() => undefined);
+    if (!signal.aborted) this.#isDownloading = false;
+  }
+
+  /** @param {string} cursor */
+  #advance(cursor) {
+    this.#uncovered.clear();
+    // A connection that advances the cursor works, even if it breaks before the replay ends.
+    if (cursor !== this.cursor) this.#failures = 0;
+    this.cursor = cursor;
   }
 
   /** @param {RelayEvent} event @param {string} json */
@@ -283,21 +421,26 @@ export class RelayClient {
     if (!isRepeat) this.#subscription.onEvent?.(event, json);
   }
 
-  /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket */
-  #handle(frame, socket) {
+  /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket @param {LinkMonitor} monitor */
+  #handle(frame, socket, monitor) {
     const { type, id, reason, code } = frame;
     if (type === "hello" && !frame.capabilities?.experimental?.cursor) this.#fail("the relay does not support cursors");
     else if (type === "subscribed" && id === SUBSCRIPTION_ID) {
       this.#socket = socket;
-      this.#report({ state: "replaying" });
+      monitor.isReplaying = true;
+      if (this.status.state !== "replaying") this.#report({ state: "replaying" });
     } else if (type === "cursor") {
-      this.#uncovered.clear();
-      // A connection that advances the cursor works, even if it breaks before the replay ends.
-      if (frame.live || frame.cursor !== this.cursor) this.#failures = 0;
-      this.cursor = frame.cursor;
-      if (!frame.live) return;
-      this.#repeats.clear();
-      this.#report({ state: "live" });
+      this.#advance(frame.cursor);
+      // A cursor names its subscription during a replay, and while the relay catches up after a full queue.
+      monitor.isReplaying = frame.sub !== undefined && !frame.live;
+      if (frame.live) {
+        this.#failures = 0;
+        this.#repeats.clear();
+      }
+      this.#reportIfLive(monitor);
+    } else if (type === "pong") {
+      monitor.pong(frame.t);
+      if (this.status.reason === "behind") this.#reportIfLive(monitor);
     } else if (type === "gap") this.#subscription.onGap?.({ reason });
     else if (type === "dropped") this.#subscription.onGap?.({ reason: type, count: frame.count });
     else if (type === "closing") this.#retry(reason, frame.retry_ms);
@@ -308,14 +451,21 @@ export class RelayClient {
     }
   }
 
+  /** @param {LinkMonitor} monitor */
+  #reportIfLive({ isReplaying, isBehind }) {
+    if (!isReplaying && !isBehind && this.status.state !== "live") this.#report({ state: "live" });
+  }
+
   /** @param {string} reason @param {number} [minimumMs] The delay that the relay asked for. */
   #retry(reason, minimumMs = 0) {
     const signal = this.#restart();
+    const open = () => this.#open(reason === "timeout");
+    if (reason !== "timeout") this.#key = undefined;
     const backoff = Math.min(RETRY_MIN_MS * 2 ** this.#failures++, RETRY_MAX_MS);
     // The random part keeps the clients of a restarted relay from all returning at once.
-    const timer = setTimeout(() => this.#open(), Math.max(minimumMs, backoff * (1 - Math.random() / 2)));
+    const timer = setTimeout(open, Math.max(minimumMs, backoff * (1 - Math.random() / 2)));
     signal.addEventListener("abort", () => clearTimeout(timer));
-    globalThis.addEventListener?.("online", () => this.#open(), { signal });
+    globalThis.addEventListener?.("online", open, { signal });
     this.#report({ state: "reconnecting", reason });
   }
 
@@ -334,7 +484,7 @@ export class RelayClient {
   /** Waits for a connection. Returns whether there is one before the deadline. @param {number} deadline */
   async #connected(deadline) {
     while (!this.#socket && !["closed", "failed"].includes(this.status.state) && performance.now() < deadline)
-      await this.#next(({ type }) => type === "subscribed", deadline);
+      await this.#next(({ type }) => type === "subscribed" || type === "hello", deadline);
     return !!this.#socket && performance.now() < deadline;
   }
 
@@ -362,6 +512,77 @@ export class RelayClient {
       this.#listeners.add(listener);
     });
   }
+}
+
+/** @param {string} token @returns {Record<string, string>} */
+function authorization(token) {
+  return token ? { authorization: `Bearer ${token}` } : {};
+}
+
+/**
+ * Makes a request, and passes on its body as it arrives. Resolves with `undefined` if no byte arrives for `stallMs`.
+ * @param {URL} url @param {RequestInit} init @param {number} stallMs
+ * @param {(bytes: Uint8Array<ArrayBuffer>, response: Response) => void} onBytes
+ */
+async function fetchChunks(url, init, stallMs, onBytes) {
+  init.signal?.throwIfAborted();
+  const request = new AbortController();
+  const abort = () => request.abort();
+  init.signal?.addEventListener("abort", abort);
+  /** @template T @param {Promise<T>} step */
+  const limited = (step) => {
+    const timer = setTimeout(abort, stallMs);
+    return step.finally(() => clearTimeout(timer));
+  };
+  try {
+    const response = await limited(fetch(url, { ...init, signal: request.signal }));
+    const reader = response.body?.getReader();
+    for (let chunk; reader && (chunk = (await limited(reader.read())).value); ) onBytes(chunk, response);
+    return response;
+  } catch (error) {
+    init.signal?.throwIfAborted();
+    if (request.signal.aborted) return undefined;
+    throw error;
+  } finally {
+    init.signal?.removeEventListener("abort", abort);
+  }
+}
+
+/**
+ * Makes a `GET` request like `fetch`, but repeats it if it stalls. The timeout doubles each time, because the relay is
+ * also silent during a long search.
+ * @param {URL} url @param {RequestInit} init
+ */
+async function fetchWhole(url, init) {
+  for (let stallMs = STALL_MS; ; stallMs *= 2) {
+    /** @type {BlobPart[]} */
+    const parts = [];
+    const response = await fetchChunks(url, init, stallMs, (bytes) => parts.push(bytes));
+    if (response) return new Response(parts.length ? new Blob(parts) : null, response);
+  }
+}
+
+/**
+ * Returns a function that takes the bytes of the relay's SSE stream, and calls `onMessage` for each complete message.
+ * @param {(fields: Record<string, string>) => void} onMessage
+ */
+function sseParser(onMessage) {
+  const decoder = new TextDecoder();
+  /** @type {Record<string, string>} */
+  let fields = {};
+  let unfinished = "";
+  return (/** @type {Uint8Array} */ bytes) => {
+    const lines = decoder.decode(bytes, { stream: true }).split("\n");
+    lines[0] = unfinished + lines[0];
+    unfinished = lines.pop() ?? "";
+    for (const line of lines) {
+      const [prefix = "", name] = /^(id|event|data): /.exec(line) ?? [];
+      if (name) fields[name] = (name in fields ? `${fields[name]}\n` : "") + line.slice(prefix.length);
+      if (line) continue;
+      onMessage(fields);
+      fields = {};
+    }
+  };
 }
 
 /** @param {string} id @param {Message | undefined} reply @returns {Outcome} */

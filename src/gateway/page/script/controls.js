@@ -1,7 +1,7 @@
 // @ts-check
 // Starts the watch page, connects its buttons and fields, and draws it.
-/* global $, EventList, Follower, Inbox, ROWS_MAX, Roster, Search, SessionView, base, compile, count, el, isNarrowed,
-   localTime, messageOf, quoted, randomId, redraw, rememberToken, savedToken, setText, showLink, signIn, signOut, state */
+/* global $, EventList, Follower, Inbox, ROWS_MAX, Roster, Search, SessionView, base, compile, count, el, fetchWhole,
+   isNarrowed, localTime, messageOf, quoted, randomId, redraw, rememberToken, savedToken, setText, showLink, signIn, signOut, state */
 
 /** Milliseconds before an unreachable relay is asked again to check the token. */
 const SIGN_IN_RETRY = 2000;
@@ -26,6 +26,7 @@ function draw() {
   if ($("watch").hidden) return;
   const { view } = state;
   const { sessions, recent } = follower;
+  follower.showDelay();
   follower.announce();
   if (view) follower.loader?.want(view.name, true);
   follower.listOlder();
@@ -120,7 +121,7 @@ function applyFilter() {
 
 /** Reads the relay's clock, and whether it allows commands. */
 async function inspectRelay() {
-  const get = (/** @type {string} */ path) => fetch(new URL(path, base), { cache: "no-store" });
+  const get = (/** @type {string} */ path) => fetchWhole(new URL(path, base), { cache: "no-store" });
   const health = await get("healthz");
   const offset = Date.parse(health.headers.get("date") ?? "") - Date.now();
   // The header has whole seconds, so a small difference means nothing.

@@ -6,7 +6,9 @@
 // events from the cursor of the list. If the relay keeps its history on disk or in a cluster, the replay covers only
 // recent events, and `SessionLoader` reads the same types for each older session that the page needs. The list then
 // begins with one page, and grows on demand.
-/* global $, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SEARCHED_SESSIONS, SESSIONS,
+//
+// If the connection falls behind, questions move to a new connection, where no other event can delay them.
+/* global $, ACK_TYPES, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SEARCHED_SESSIONS, SESSIONS,
    SESSION_ROWS, SessionList, SessionLoader, count, enter, eventsOf, hasIndex, isNarrowed, mayWait, messageOf, newClient,
    parseEvent, redraw, relayNow, setText, signIn, span, state */
 /* exported Follower */
@@ -58,8 +60,10 @@ class Follower {
   isSearching = false;
   /** Ends everything that belongs to the current filter and token. */
   watching = new AbortController();
-  /** Whether the page has lost events because it could not keep up. */
+  /** Whether the page has fallen behind, or lost events because it could not keep up. */
   isOverloaded = false;
+  /** Whether the event list has fallen behind, and has not caught up yet. */
+  areEventsLate = false;
   /** Whether the sessions have been listed for the current filter. */
   isListed = false;
   /** Whether the questions are up to date. During a replay, a question can look open although its answer follows. */
@@ -110,11 +114,15 @@ class Follower {
       this.addMatches(shown);
       this.isListed = true;
       if (state.view) this.loader?.want(state.view.name);
-      this.followQuestions(all, cursor);
+      const replayed = this.followQuestions(all, cursor);
       if (this.isSplit && !until) this.followEvents(this.listClient, cursor, filter);
       state.view?.reload(this.isSplit);
       const newest = until ? entries.toSorted((a, b) => b.latest.ms - a.latest.ms) : entries;
-      if (!this.recent.keys.size) await this.backfill(newest.slice(0, BACKFILL.sessions).map(({ session }) => session), signal);
+      redraw();
+      if (this.recent.keys.size) return;
+      // The preview can be megabytes long, so it must not compete with the questions for a slow link.
+      await replayed;
+      await this.backfill(newest.slice(0, BACKFILL.sessions).map(({ session }) => session), signal);
     } catch (error) {
       if (signal.aborted) return;
       const { status, code } = error instanceof RelayError ? error : { status: 0, code: "" };
@@ -238,19 +246,48 @@ class Follower {
     if (!signal.aborted) this.recent.prepend(timed.sort((a, b) => a.ms - b.ms).map(({ event }) => event));
   }
 
-  /** @param {Listing} listed @param {string} cursor Where all events start after the replay. */
+  /**
+   * Replays the questions, and resolves when they are up to date.
+   * @param {Listing} listed @param {string} cursor Where all events start after the replay.
+   * @returns {Promise<void>}
+   */
   followQuestions(listed, cursor) {
-    this.client.connect({
-      cursor: listed.recent ?? "start",
-      filter: LIFECYCLE,
-      onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
-      onGap: ({ reason }) => (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) && this.start(),
-      onStatus: (status) => {
-        if (status.state === "live") this.searchOlder(listed);
-        if (status.state === "live" && !this.isSplit) this.followEvents(this.client, cursor);
-        else this.onStatus(status);
-      },
+    return new Promise((resolve) => {
+      this.client.connect({
+        cursor: listed.recent ?? "start",
+        filter: LIFECYCLE,
+        onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
+        onGap: ({ reason }) => (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) && this.start(),
+        onStatus: (status) => {
+          if (status.state === "live") {
+            resolve();
+            this.searchOlder(listed);
+          }
+          if (status.state === "live" && !this.isSplit) this.followEvents(this.client, cursor);
+          else this.onStatus(status);
+        },
+      });
     });
+  }
+
+  /** Replaces the connection for all events with one for questions and one for the list. Both resume from its cursor. */
+  split() {
+    const { cursor } = this.client;
+    this.isOverloaded = this.areEventsLate = true;
+    showLink("connecting", "catching up");
+    this.client.connect({
+      cursor,
+      // A command may be waiting for its acknowledgement.
+      filter: { type: [...LIFECYCLE.type, ...ACK_TYPES] },
+      onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
+      onGap: (gap) => {
+        this.onGap(gap);
+        this.skipAhead();
+      },
+      onStatus: (status) => this.onStatus(status),
+    });
+    this.followEvents(this.listClient, cursor);
+    state.view?.follow(cursor);
   }
 
   /** @param {RelayClient} client @param {string} cursor @param {Record<string, unknown>} [filter] */
@@ -269,7 +306,7 @@ class Follower {
         redraw();
       },
       onGap: (gap) => this.onGap(gap),
-      onStatus: isOnly ? (status) => this.onStatus(status) : undefined,
+      onStatus: (status) => (!isOnly ? redraw() : status.reason === "behind" ? this.split() : this.onStatus(status)),
     });
   }
 
@@ -354,6 +391,10 @@ class Follower {
     if (reason === "unknown-cursor" && this.loader) return void this.start();
     // A gap on a live connection means that the page has fallen behind. A missing event may have closed a question.
     if (this.isSplit || this.client.status.state !== "live") return;
+    this.skipAhead();
+  }
+
+  skipAhead() {
     this.isOverloaded = true;
     this.note("The page skips ahead to the newest events.", true);
     this.start();
@@ -361,12 +402,13 @@ class Follower {
 
   /** @param {LinkStatus} status */
   onStatus({ state: link, reason = "" }) {
+    if (reason === "behind") return showLink("connecting", "catching up");
     this.isCurrent = link === "live";
     if (link === "replaying" && this.awaySince) {
       this.note(`Reconnected after ${span(Date.now() - this.awaySince)}. Missed events appear above.`);
       this.awaySince = 0;
     }
-    if (link === "live") showLink("live", "live");
+    this.showDelay();
     if (link === "failed") showLink("away", `not watching: ${reason}`);
     const isTokenLapsed = reason.startsWith("token-");
     if (link === "reconnecting")
@@ -378,6 +420,16 @@ class Follower {
     }
     this.announce();
     redraw();
+  }
+
+  /** While the questions are up to date, shows whether the listed events are too. */
+  showDelay() {
+    if (this.client.status.state !== "live") return;
+    const { state: link, reason } = (state.view?.follower ?? this.listClient).status;
+    if (link === "reconnecting" || reason === "behind") this.areEventsLate = true;
+    else if (link === "live" || link === "closed") this.areEventsLate = false;
+    if (this.areEventsLate) showLink("connecting", "events delayed");
+    else showLink("live", "live");
   }
 
   /** @param {string} why */

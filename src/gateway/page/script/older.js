@@ -1,6 +1,6 @@
 // @ts-check
 // Finds the sessions that may have an open question from before the page's replay of recent events.
-/* global base, state */
+/* global base, fetchWhole, state */
 /* exported SEARCHED_SESSIONS, hasIndex, mayWait */
 
 /** Maximum sessions that are read although their latest event does not concern a question. */
@@ -10,7 +10,7 @@ const SEARCHED_SESSIONS = 500;
 async function hasIndex(signal) {
   const headers = new Headers(state.token ? { authorization: `Bearer ${state.token}` } : {});
   try {
-    const response = await fetch(new URL("events", base), { headers, signal });
+    const response = await fetchWhole(new URL("events", base), { headers, signal });
     return !!(await response.json()).capabilities.experimental.history.indexed;
   } catch {
     // If a proxy hides the discovery document, a slow search is better than a missed question.

@@ -5,6 +5,8 @@
 
 /** Includes the path, because a proxy can serve several relays from one origin. */
 const TOKEN_KEY = `aep-relay token ${location.pathname}`;
+/** Milliseconds after which the server counts as unreachable. Its response fits in one packet. */
+const SIGN_IN_TIMEOUT = 10_000;
 
 function savedToken() {
   try {
@@ -42,7 +44,7 @@ function rememberToken(token) {
 async function signIn(candidate) {
   // `/healthz` answers every client, but includes the uptime only for an authorized one.
   const isAuthorized = async (/** @type {HeadersInit} */ headers) => {
-    const response = await fetch("healthz", { headers, cache: "no-store" });
+    const response = await fetch("healthz", { headers, cache: "no-store", signal: AbortSignal.timeout(SIGN_IN_TIMEOUT) });
     if (!response.ok) throw new Error(`HTTP ${response.status}`);
     return "uptime_s" in (await response.json());
   };

@@ -87,6 +87,7 @@ class SessionView {
 
   /** @param {string} cursor */
   follow(cursor) {
+    this.needsFollower = true;
     this.follower = newClient();
     this.follower.connect({
       cursor,
