@@ -46,6 +46,8 @@ mod proxies;
 mod python;
 mod reference;
 mod schemas;
+#[cfg(feature = "client")]
+mod slow_links;
 mod test_data;
 mod tls;
 mod tool;

@@ -13,6 +13,7 @@ mod proxied;
 mod questions;
 #[cfg(feature = "client")]
 mod recordings;
+mod slow_links;
 
 use serde_json::Value;
 

@@ -2,8 +2,10 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
 use socket2::{Domain, SockRef, Socket, Type};
 
@@ -29,6 +31,22 @@ struct WireState {
     sockets: Mutex<Vec<TcpStream>>,
     is_stalled: Mutex<bool>,
     stall_changed: Condvar,
+    /// Counts the calls of [`Wire::silence`].
+    silences: AtomicU64,
+    /// The rate that all connections share, or 0 for no limit.
+    bytes_per_second: AtomicU64,
+    /// When the bytes that are queued at that rate will have passed.
+    line: Mutex<Option<Instant>>,
+}
+
+impl WireState {
+    /// Queues a packet that takes `duration` to pass. Returns how long it is until it has passed.
+    fn reserve_line(&self, duration: Duration) -> Duration {
+        let (mut free_at, now) = (self.line.lock().unwrap(), Instant::now());
+        let passed = free_at.unwrap_or(now).max(now) + duration;
+        *free_at = Some(passed);
+        passed - now
+    }
 }
 
 impl Wire {
@@ -38,8 +56,17 @@ impl Wire {
 
     /// Returns a wire that cuts each connection after `bytes_max` bytes.
     pub fn breaking_every(bytes_max: u64, server: SocketAddr) -> Self {
-        let (sockets, is_stalled, stall_changed) = Default::default();
-        let state = Arc::new(WireState { server, bytes_max, sockets, is_stalled, stall_changed });
+        let (sockets, is_stalled, stall_changed, silences, bytes_per_second, line) = Default::default();
+        let state = Arc::new(WireState {
+            server,
+            bytes_max,
+            sockets,
+            is_stalled,
+            stall_changed,
+            silences,
+            bytes_per_second,
+            line,
+        });
         let port = ReservedPort::new();
         let wire = Self { address: port.address(), acceptor: Mutex::default(), state, _port: port };
         wire.accept();
@@ -67,6 +94,10 @@ impl Wire {
         }
     }
 
+    pub fn has_connected(&self) -> bool {
+        !self.state.sockets.lock().unwrap().is_empty()
+    }
+
     /// Cuts every connection. New connections get through.
     pub fn cut(&self) {
         for socket in self.state.sockets.lock().unwrap().drain(..) {
@@ -80,6 +111,16 @@ impl Wire {
         self.cut();
         action();
         self.accept();
+    }
+
+    /// Makes the existing connections discard everything, even their end. New connections get through.
+    pub fn silence(&self) {
+        self.state.silences.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Limits the rate of all connections together. 0 removes the limit.
+    pub fn throttle(&self, bytes_per_second: u64) {
+        self.state.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Stops or continues forwarding.
@@ -111,21 +152,33 @@ fn forward(client: TcpStream, state: &Arc<WireState>) -> io::Result<()> {
     socket.connect(&state.server.into())?;
     let server = TcpStream::from(socket);
     state.sockets.lock().unwrap().extend([client.try_clone()?, server.try_clone()?]);
+    let silences = state.silences.load(Ordering::Relaxed);
     for (from, to) in [(&client, &server), (&server, &client)] {
         to.set_nodelay(true)?;
         let (from, to, state) = (from.try_clone()?, to.try_clone()?, Arc::clone(state));
-        thread::spawn(move || copy(from.take(state.bytes_max), to, &state));
+        thread::spawn(move || copy(from.take(state.bytes_max), to, &state, silences));
     }
     Ok(())
 }
 
-fn copy(mut from: impl Read, mut to: TcpStream, state: &WireState) {
+/// Copies one direction of a connection that was opened after this many `silences`.
+fn copy(mut from: impl Read, mut to: TcpStream, state: &WireState, silences: u64) {
+    let is_silenced = || state.silences.load(Ordering::Relaxed) != silences;
+    let rate = || state.bytes_per_second.load(Ordering::Relaxed);
     let mut buffer = vec![0; 64 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer) {
         drop(state.stall_changed.wait_while(state.is_stalled.lock().unwrap(), |is_stalled| *is_stalled).unwrap());
-        if to.write_all(&buffer[..count]).is_err() {
+        let sent = buffer[..count].chunks(if rate() == 0 { count } else { 4096 }).try_for_each(|packet| {
+            if let Some(micros) = (packet.len() as u64 * 1_000_000).checked_div(rate()) {
+                thread::park_timeout(state.reserve_line(Duration::from_micros(micros)));
+            }
+            if is_silenced() { Ok(()) } else { to.write_all(packet) }
+        });
+        if sent.is_err() {
             break;
         }
     }
-    let _ = to.shutdown(Shutdown::Write);
+    if !is_silenced() {
+        let _ = to.shutdown(Shutdown::Write);
+    }
 }

@@ -212,3 +212,25 @@ fn a_denial_ends_the_call_that_the_question_was_about() {
     assert_eq!((&denied["type"], &denied["data"]["tool"]), (&"tool.denied".into(), &requested["data"]["tool"]));
     setup.assert_schemas();
 }
+
+#[test]
+fn a_question_can_be_answered_after_its_link_has_gone_silent() {
+    let setup = Setup::new("codex");
+    let wire = crate::wire::Wire::to(setup.relay.address());
+    let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address)]);
+    let claims = || {
+        let listed = setup.relay.get("/connections").json();
+        listed["connections"].as_array().unwrap().iter().filter(|one| one["sessions"][0] == "s").count()
+    };
+    // The listener reads commands only after the relay has confirmed the question.
+    assert_eq!(setup.respond(&question, &json!({}))["type"], "control.rejected");
+    wire.silence();
+    wait_until("a new connection claims the session", || claims() == 2);
+    let mut page = Ws::hello(&setup.relay, "consumer", "page");
+    wait_until("the old connection has lost its claim", || {
+        page.text(r#"{"type":"roster","id":"r"}"#);
+        page.json()["entries"].as_array().unwrap().len() == 1
+    });
+    setup.answer(&question, &json!({"option": "allow"}));
+    assert_eq!(hook.output()["decision"]["behavior"], "allow");
+}

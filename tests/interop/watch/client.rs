@@ -16,7 +16,7 @@ const RECORDER: &str = "window.shown = []; window.gaps = 0;
     window.reloadEverything = () => gaps++;";
 
 /// Opens an empty document of the origin, with the recorder.
-fn open_dashboard(program: &Path, relay: &Relay, origin: impl std::fmt::Display) -> Page {
+pub(super) fn open_dashboard(program: &Path, relay: &Relay, origin: impl std::fmt::Display) -> Page {
     let mut page = Page::open(program, relay, &format!("http://{origin}/healthz"));
     page.wait("the document", "location.pathname === '/healthz' && document.readyState === 'complete'");
     page.evaluate(&format!("{RECORDER} 0"));
@@ -25,7 +25,7 @@ fn open_dashboard(program: &Path, relay: &Relay, origin: impl std::fmt::Display)
 
 /// Runs `script` with `RelayClient` in scope, and returns its result.
 #[track_caller]
-fn with_client(page: &mut Page, script: &str) -> Value {
+pub(super) fn with_client(page: &mut Page, script: &str) -> Value {
     page.evaluate(&format!("import('/client.js').then(async ({{ RelayClient }}) => {{ {script} }})"))
 }
 

@@ -1,0 +1,164 @@
+//! The client commands and the example worker on links that are slow, or that go silent without a FIN or a reset.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::thread;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::hooks::TOKEN;
+use crate::support::program::{expect_success, find_or_skip};
+use crate::support::wait::wait_within;
+use crate::support::*;
+use crate::wire::Wire;
+use crate::{namespace, tool};
+
+/// Bytes per second of a 1 Mbit/s link.
+const SLOW: u64 = 125_000;
+/// How long a client may take to recover. A hook waits this long for an answer.
+const RECOVERY: Duration = Duration::from_secs(55);
+
+/// A running client, which is killed when dropped.
+struct ClientProcess {
+    child: Child,
+    /// Receives its standard output and standard error.
+    log: PathBuf,
+}
+
+impl ClientProcess {
+    fn start(command: &mut Command, address: SocketAddr) -> Self {
+        let log = scratch("client.log");
+        let file = File::create(&log).unwrap();
+        command.env("AEP_URL", format!("http://{address}")).env("AEP_TOKEN", TOKEN);
+        Self { child: command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), log }
+    }
+
+    fn command(arguments: &[&str], address: SocketAddr) -> Self {
+        Self::start(Command::new(env!("CARGO_BIN_EXE_aep-relay")).env_clear().args(arguments), address)
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    #[track_caller]
+    fn expect(&self, text: &str, timeout: Duration) {
+        wait_within(timeout, text, || self.log().contains(text));
+    }
+}
+
+impl Drop for ClientProcess {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn relay_with_wire() -> (Relay, Wire) {
+    let relay = Relay::start(|options| {
+        options.token(TOKEN).env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", scratch_directory("data").display());
+    });
+    let wire = Wire::to(relay.address());
+    (relay, wire)
+}
+
+/// Starts `tail`, and returns once it has printed an event.
+fn tail(flags: &[&str], relay: &Relay, address: SocketAddr) -> ClientProcess {
+    let tail = ClientProcess::command(&[&["tail", "--from=all"], flags].concat(), address);
+    relay.publish(&[event("s", 0).id("first").build()]);
+    tail.expect("first", RECOVERY);
+    tail
+}
+
+/// The cases run at once, because each waits for a timeout.
+#[test]
+fn clients_leave_a_silent_link_and_keep_a_slow_or_idle_one() {
+    let (relay, wire) = relay_with_wire();
+    let idle = [tail(&[], &relay, wire.address), tail(&["--ws"], &relay, wire.address)];
+    thread::scope(|scope| {
+        scope.spawn(|| tail_resumes_after_silence(&[]));
+        scope.spawn(|| tail_resumes_after_silence(&["--ws"]));
+        scope.spawn(tail_receives_an_event_that_takes_longer_than_a_ping_may);
+        scope.spawn(send_fails_before_its_wait_is_over);
+        scope.spawn(the_worker_resumes_after_silence);
+    });
+    for tail in idle {
+        assert_eq!(tail.log().lines().count(), 1, "{}", tail.log());
+    }
+}
+
+fn tail_resumes_after_silence(flags: &[&str]) {
+    let (relay, wire) = relay_with_wire();
+    let tail = tail(flags, &relay, wire.address);
+    wire.silence();
+    relay.publish(&[event("s", 1).id("second").build()]);
+    tail.expect("second", RECOVERY);
+}
+
+fn tail_receives_an_event_that_takes_longer_than_a_ping_may() {
+    let (relay, wire) = relay_with_wire();
+    let tail = tail(&["--ws"], &relay, wire.address);
+    wire.throttle(SLOW);
+    relay.publish(&[event("s", 1).id("large").text("pad", &"x".repeat(2_000_000)).build()]);
+    tail.expect("large", RECOVERY);
+    assert!(!tail.log().contains("disconnected"));
+}
+
+fn send_fails_before_its_wait_is_over() {
+    let (relay, wire) = relay_with_wire();
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.text(event("s", 0).build());
+    agent.sync();
+    let mut send = ClientProcess::command(&["send", "s", "pause", "--wait=10m"], wire.address);
+    assert_eq!(agent.json()["type"], "control.pause");
+    wire.silence();
+    send.expect("timed out waiting for the relay; the agent may still act", RECOVERY);
+    assert_eq!(send.child.wait().unwrap().code(), Some(1));
+}
+
+fn the_worker_resumes_after_silence() {
+    let Some(python) = find_or_skip("python3") else { return };
+    let (relay, wire) = relay_with_wire();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/worker.py");
+    let worker = ClientProcess::start(tool::command(python, &relay).arg(script), wire.address);
+    wait_until("the worker subscribes", || relay.get("/aep/api/subscriptions").json().to_string().contains("tasks"));
+    wire.silence();
+    let envelope = |kind: &str| {
+        json!({"aep_version": "0.1", "id": kind, "type": kind, "source": "agent:test",
+               "created_at": "2026-01-01T00:00:00Z", "payload": {"do": "sweep"}})
+    };
+    let body = format!("{}\n{}", envelope("session.opened"), envelope("task.submitted"));
+    relay.request("POST", "/aep/events", &[("content-type", "application/x-ndjson")], body.as_bytes());
+    // The task's ack timeout is 30 seconds.
+    worker.expect("working on: sweep", Duration::from_secs(30));
+}
+
+#[test]
+fn commands_notice_that_their_network_has_gone() {
+    namespace::run("slow_links::lose_the_network");
+}
+
+#[test]
+#[ignore = "runs in a network namespace, because it drops all packets"]
+fn lose_the_network() {
+    namespace::assert_isolated();
+    let (relay, wire) = relay_with_wire();
+    let tail = tail(&[], &relay, relay.address());
+    let notify = ["notify", "--format=ntfy", &format!("--to=http://{}/topic", relay.address())];
+    let notify = ClientProcess::command(&notify, relay.address());
+    notify.expect("watching the relay", RECOVERY);
+    let file = scratch("large.json");
+    fs::write(&file, event("s", 1).text("pad", &"x".repeat(7_000_000)).build()).unwrap();
+    wire.throttle(SLOW);
+    let publisher = ClientProcess::command(&["pub", file.to_str().unwrap()], wire.address);
+    wait_until("the upload begins", || wire.has_connected());
+    // No packet fits in this queue.
+    expect_success(Command::new("tc").args("qdisc add dev lo root tbf rate 8bit burst 1 limit 1".split(' ')));
+    // Their read timeouts are longer than this.
+    wait_within(Duration::from_secs(30), "each command reports the failure", || {
+        [&tail, &notify, &publisher].iter().all(|client| client.log().contains("trying again"))
+    });
+}

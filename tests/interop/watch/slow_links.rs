@@ -1,0 +1,123 @@
+//! `/client.js` and the watch page on links that are slow, or that go silent without a FIN or a reset.
+
+use std::path::Path;
+use std::thread;
+
+use serde_json::json;
+
+use super::client::{open_dashboard, with_client};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::*;
+use crate::wire::Wire;
+
+/// Bytes per second of a 1 Mbit/s link.
+const SLOW: u64 = 125_000;
+const CONNECT: &str = "window.statuses = [];
+    window.client = new RelayClient({ token: 'sesame' });
+    client.connect({ onEvent: show, onGap: reloadEverything, onStatus: ({ state, reason }) => statuses.push(reason ?? state) });";
+const IS_LIVE: &str = "document.querySelector('#link').dataset.state === 'live'";
+
+/// The cases run at once, because each waits for a timeout.
+#[test]
+fn pages_leave_a_silent_link_and_make_progress_on_a_slow_one() {
+    let Some(program) = Chromium::find() else { return };
+    thread::scope(|scope| {
+        scope.spawn(|| the_client_receives_a_large_event_and_sends_commands_meanwhile(&program));
+        scope.spawn(|| the_client_resumes_and_reads_history_after_silence(&program));
+        scope.spawn(|| the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(&program));
+    });
+}
+
+fn relay_with_wire() -> (Relay, Wire) {
+    let relay = Relay::start(|options| {
+        options.token("sesame");
+    });
+    let wire = Wire::to(relay.address());
+    (relay, wire)
+}
+
+fn connected_dashboard(program: &Path, relay: &Relay, wire: &Wire) -> Page {
+    let mut page = open_dashboard(program, relay, wire.address);
+    with_client(&mut page, CONNECT);
+    page.wait("the client is live", "client.status.state === 'live'");
+    page
+}
+
+/// The event takes 16 seconds, which is longer than a WebSocket may be silent.
+fn the_client_receives_a_large_event_and_sends_commands_meanwhile(program: &Path) {
+    let (relay, wire) = relay_with_wire();
+    let mut page = connected_dashboard(program, &relay, &wire);
+    wire.throttle(SLOW);
+    let large = event("s", 1).text("pad", &"é".repeat(1_000_000)).build();
+    relay.publish(&[event("s", 0).build(), large, event("s", 2).build()]);
+    page.wait(
+        "the download",
+        "statuses.filter((one) => one === 'timeout').length === 2 && client.status.state === 'replaying'",
+    );
+
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.text(event("other", 0).build());
+    agent.sync();
+    page.evaluate(
+        "window.outcome = client.command({ type: 'control.pause', session: 'other' }, { timeoutMs: 60000 }); 0",
+    );
+    let command = agent.json();
+    agent.text(event("other", 1).kind("control.accepted").text("cause", command["id"].as_str().unwrap()).build());
+    assert_eq!(
+        page.evaluate("outcome.then(({ state }) => [state, shown.includes('s:1')])"),
+        json!(["accepted", false])
+    );
+
+    page.wait("the client is live", "client.status.state === 'live'");
+    let received = "[shown.filter((name) => name.startsWith('s:')), shown.length - new Set(shown).size, gaps]";
+    assert_eq!(page.evaluate(received), json!([["s:0", "s:1", "s:2"], 0, 0]));
+}
+
+fn the_client_resumes_and_reads_history_after_silence(program: &Path) {
+    let (relay, wire) = relay_with_wire();
+    let mut page = connected_dashboard(program, &relay, &wire);
+    // This client is idle throughout, on a link that works.
+    let idle = format!("window.idle = []; new RelayClient({{ url: 'http://{}', token: 'sesame' }})", relay.address());
+    with_client(&mut page, &format!("{idle}.connect({{ onStatus: ({{ state }}) => idle.push(state) }})"));
+    wire.silence();
+    relay.publish(&[event("s", 0).build()]);
+    // The browser sends this request on a connection that it has kept.
+    page.evaluate("client.history('s').then(({ events }) => (window.read = events.length)); 0");
+    page.wait("the event and the history", "shown.length === 1 && window.read === 1 && client.status.state === 'live'");
+    let statuses = json!(["connecting", "replaying", "live", "behind", "timeout", "replaying", "live"]);
+    assert_eq!(page.evaluate("[statuses, idle]"), json!([statuses, ["connecting", "replaying", "live"]]));
+}
+
+fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path) {
+    let (relay, wire) = relay_with_wire();
+    let ask = |session: &str| {
+        let data = json!({"kind": "permission", "prompt": format!("May {session} push?")}).to_string();
+        relay.publish(&[event(session, 0).kind("attention.requested").severity("critical").data(&data).build()]);
+    };
+    let mut page = Page::open(program, &relay, &format!("http://{}/#token=sesame", wire.address));
+    page.wait("the page is live", IS_LIVE);
+    wire.throttle(SLOW);
+    let noise = |seq: u64| {
+        let data = json!({"message": format!("noise {seq}")}).to_string();
+        event("noise", seq)
+            .kind("progress.status")
+            .severity("debug")
+            .data(&data)
+            .text("pad", &"x".repeat(20_000))
+            .build()
+    };
+    relay.publish(&(1..=300).map(noise).collect::<Vec<_>>());
+    ask("first");
+    page.wait_for(".question", "May first push?");
+    page.wait_for("#link", "events delayed");
+    assert_eq!(page.evaluate("document.querySelector('#log').textContent.includes('noise 300')"), false);
+    wire.throttle(0);
+    page.wait("the page is live", IS_LIVE);
+    page.wait("each event once", "document.querySelectorAll('#log summary').length === 301");
+
+    wire.silence();
+    ask("second");
+    page.wait_for("#link", "catching up");
+    page.wait_for(".question", "May second push?");
+}
