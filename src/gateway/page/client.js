@@ -374,9 +374,11 @@ export class RelayClient {
    */
   async #download(socket, monitor, token, signal) {
     const { filter, capture } = this.#subscription;
-    const url = this.#address("stream", { cursor: this.cursor, cursor_events: 1, live: 0, filter: filter && JSON.stringify(filter), capture });
+    const url = this.#address("stream", { cursor: this.cursor, cursor_events: 1, filter: filter && JSON.stringify(filter), capture });
+    const download = new AbortController();
+    signal.addEventListener("abort", () => download.abort());
     const parse = sseParser(({ id, event, data }) => {
-      if (signal.aborted) return;
+      if (download.signal.aborted) return;
       try {
         if (data && !event) this.#deliver(JSON.parse(data), data);
         else if (event === "gap" || event === "dropped") this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
@@ -387,6 +389,8 @@ export class RelayClient {
         });
       }
       if (id && !signal.aborted) this.#advance(id);
+      // `live=0` would end the stream too, but a relay may then close a slow connection before the last event is sent.
+      if (event === "cursor" && JSON.parse(data).live) download.abort();
     });
     this.#expectRepeats();
     this.#socket = socket;
@@ -396,7 +400,7 @@ export class RelayClient {
       monitor.progress();
       if (ok) parse(bytes);
     };
-    await fetchChunks(url, { signal, headers: authorization(token) }, STALL_MS, onBytes).catch(() => undefined);
+    await fetchChunks(url, { signal: download.signal, headers: authorization(token) }, STALL_MS, onBytes).catch(() => undefined);
     if (!signal.aborted) this.#isDownloading = false;
   }
 
