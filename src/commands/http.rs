@@ -138,7 +138,8 @@ pub(super) fn tls_for_lock_holder(address: &str) -> TlsConfig {
     TlsConfig::builder().disable_verification(true).build()
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(target_os = "linux")]
+#[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
     use std::thread;
