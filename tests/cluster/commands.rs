@@ -1,8 +1,9 @@
 //! Commands and the roster across relays.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::nats::{Link, Nats, relay};
+use crate::support::routing::roster;
 use crate::support::{Relay, Sse, Ws, command, event, wait_until};
 use crate::{after, events, replay};
 
@@ -18,13 +19,6 @@ fn claim(relay: &Relay, session: &str) -> Ws {
 
 fn cancel() -> String {
     command("control.cancel", "s").build()
-}
-
-fn roster(client: &mut Ws) -> Vec<Value> {
-    client.text(r#"{"type":"roster","id":"r"}"#);
-    let mut entries = client.json()["entries"].as_array().unwrap().clone();
-    entries.sort_by_key(|entry| entry["session"].to_string());
-    entries
 }
 
 #[track_caller]

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::support::routing::{expect_refused, expect_routed, roster};
 use crate::support::*;
 
 fn start(cores: usize) -> Relay {
@@ -19,12 +20,11 @@ fn publish(agent: &mut Ws, event: &EventBuilder) {
     agent.sync();
 }
 
-fn roster(client: &mut Ws) -> Vec<(String, String)> {
-    client.text(r#"{"type":"roster","id":"r"}"#);
+/// Returns the roster as sorted pairs of agent and session.
+fn claims(client: &mut Ws) -> Vec<(String, String)> {
     let text = |entry: &Value, name: &str| entry[name].as_str().unwrap().to_owned();
-    let answer = client.json();
-    let entries = answer["entries"].as_array().unwrap().iter();
-    let mut claims: Vec<_> = entries.map(|entry| (text(entry, "agent"), text(entry, "session"))).collect();
+    let mut claims: Vec<_> =
+        roster(client).iter().map(|entry| (text(entry, "agent"), text(entry, "session"))).collect();
     claims.sort();
     claims
 }
@@ -32,21 +32,7 @@ fn roster(client: &mut Ws) -> Vec<(String, String)> {
 #[track_caller]
 fn await_roster(client: &mut Ws, expected: &[(&str, &str)]) {
     let expected: Vec<_> = expected.iter().map(|(agent, session)| (agent.to_string(), session.to_string())).collect();
-    wait_until("the roster is as expected", || roster(client) == expected);
-}
-
-#[track_caller]
-fn expect_routed(sender: &mut Ws, session: &str, to: &mut Ws) {
-    let answer = command("control.attention.respond", session).build();
-    sender.text(&answer);
-    sender.sync();
-    to.expect(&[answer]);
-}
-
-#[track_caller]
-fn expect_refused(sender: &mut Ws, session: &str, code: &str) {
-    sender.text(command("control.cancel", session).build());
-    sender.expect_error(code);
+    wait_until("the roster is as expected", || claims(client) == expected);
 }
 
 #[test]
@@ -111,7 +97,7 @@ fn another_instance_agent_or_a_consumer_gets_no_claims() {
         assert_eq!(other.json()["type"], "hello");
         other
     });
-    assert_eq!(roster(&mut sender), []);
+    assert_eq!(claims(&mut sender), []);
     expect_refused(&mut sender, "s", "no-route");
 }
 

@@ -3,26 +3,13 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
 use std::slice::from_ref;
 
 use serde_json::json;
 
 use crate::client::{Server, Stream, nack, task};
-use crate::support::*;
-
-fn command(directory: &Path, arguments: &[&str]) -> Command {
-    let mut command = Options::default().env("AEP_DATA_DIR", directory.display()).command();
-    command.args(arguments);
-    command
-}
-
-#[track_caller]
-fn printed(directory: &Path, arguments: &[&str]) -> String {
-    let output = command(directory, arguments).output().unwrap();
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
+use crate::data_commands::{command, expect_refusal, printed};
+use crate::support::wait_until;
 
 #[test]
 fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
@@ -80,11 +67,8 @@ fn a_failed_backup_overwrites_nothing_and_leaves_no_database() {
     let mut server = Server::plain();
     server.kill();
     let (source, copy) = (server.directory(), server.directory().join("copy"));
-    let refused = |source: &Path, target: &Path, reason: &str| {
-        let output = command(source, &["backup"]).arg(target).output().unwrap();
-        assert_eq!(output.status.code(), Some(1), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
-    };
+    let refused =
+        |source: &Path, target: &Path, reason| expect_refusal(source, &["backup", target.to_str().unwrap()], reason);
     refused(&source.join("missing"), &copy, "no database to back up");
     assert!(!copy.exists() && !source.join("missing").exists());
     refused(source, source, "already exists");

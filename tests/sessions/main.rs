@@ -20,6 +20,7 @@ mod backup;
 mod client;
 mod commands;
 mod crashes;
+mod data_commands;
 mod delivery;
 mod disk;
 mod envelope;

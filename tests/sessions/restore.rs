@@ -1,13 +1,14 @@
 //! Cursors after an older database is put back: the client is told of the loss, and receives every new event.
 
 use std::fs;
-use std::process::{Command, Output};
+use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, Told, ack, event, task};
+use crate::data_commands::{expect_refusal, printed};
 use crate::support::postgres::{Postgres, find, psql, url};
-use crate::support::{Options, wait_until};
+use crate::support::wait_until;
 
 const MODES: [&str; 2] = ["at_least_once", "replayable"];
 
@@ -67,18 +68,8 @@ fn expect_notices(server: &Server, lost: &[(Value, Value); 2], may_be_ahead: boo
     }
 }
 
-fn run(server: &Server, arguments: &[&str]) -> Output {
-    Options::default().env("AEP_DATA_DIR", server.directory().display()).command().args(arguments).output().unwrap()
-}
-
-#[track_caller]
-fn succeed(server: &Server, arguments: &[&str]) {
-    let output = run(server, arguments);
-    assert!(output.status.success(), "{output:?}");
-}
-
 fn back_up(server: &Server, copy: &str) {
-    succeed(server, &["backup", copy]);
+    printed(server.directory(), &["backup", copy]);
 }
 
 fn copy_file(server: &Server, copy: &str) {
@@ -121,7 +112,7 @@ fn a_backup_that_is_copied_back_by_hand_reuses_no_cursor() {
 fn a_backup_or_a_file_copy_reuses_no_cursor_however_often_it_is_restored() {
     for save in [back_up, copy_file] {
         for rounds in [1, 2] {
-            restore_sqlite(save, rounds, |server, copy| succeed(server, &["restore", copy]));
+            restore_sqlite(save, rounds, |server, copy| _ = printed(server.directory(), &["restore", copy]));
         }
     }
 }
@@ -130,7 +121,17 @@ fn a_backup_or_a_file_copy_reuses_no_cursor_however_often_it_is_restored() {
 fn a_data_directory_that_is_restored_onto_itself_reuses_no_cursor() {
     restore_sqlite(copy_file, 1, |server, copy| {
         put_file_back(server, copy);
-        succeed(server, &["restore", server.directory().to_str().unwrap()]);
+        printed(server.directory(), &["restore", server.directory().to_str().unwrap()]);
+    });
+}
+
+/// Operators may have scripts with this statement, which the manual of version 0.3.0 gave them.
+#[test]
+fn a_file_copy_reuses_no_cursor_after_the_sql_statement_of_0_3_0() {
+    let skip = "UPDATE session SET sequence_reserved = sequence_reserved + (1 << 40) + abs(random() % (1 << 40));";
+    restore_sqlite(copy_file, 1, |server, copy| {
+        put_file_back(server, copy);
+        rusqlite::Connection::open(server.directory().join("delivery.db")).unwrap().execute(skip, []).unwrap();
     });
 }
 
@@ -142,23 +143,20 @@ fn a_refused_restore_changes_nothing() {
     subscribe(&server);
     let kept = task();
     server.submit(std::slice::from_ref(&kept));
-    let refused = |server: &Server, source: &str, reason: &str| {
-        let output = run(server, &["restore", source]);
-        assert_eq!(output.status.code(), Some(1), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
-    };
-    refused(&server, &copy, "stop it first");
+    let directory = server.directory().to_owned();
+    let refused = |source: &str, reason| expect_refusal(&directory, &["restore", source], reason);
+    refused(&copy, "stop it first");
     server.kill();
-    refused(&server, &format!("{copy}/missing"), "no database to restore");
+    refused(&format!("{copy}/missing"), "no database to restore");
     let whole = fs::read(format!("{copy}/delivery.db")).unwrap();
     // The intact database comes first, and must not be restored alone.
     for broken in [&[][..], b"not a database", &whole[..whole.len() / 2], &whole] {
         fs::write(format!("{copy}/accounts.db"), broken).unwrap();
-        refused(&server, &copy, "nothing was restored");
+        refused(&copy, "nothing was restored");
     }
     fs::remove_file(format!("{copy}/accounts.db")).unwrap();
     rusqlite::Connection::open(format!("{copy}/delivery.db")).unwrap().pragma_update(None, "user_version", 99).unwrap();
-    refused(&server, &copy, "newer version");
+    refused(&copy, "newer version");
     server.crash();
     assert_eq!(Stream::open(&server, MODES[0]).skip_to("task.submitted")["id"], kept["id"]);
 }

@@ -16,6 +16,8 @@ pub mod postgres;
 #[allow(dead_code, reason = "only some suites run other programs")]
 pub mod program;
 mod relay;
+#[allow(dead_code, reason = "only some suites send commands")]
+pub mod routing;
 mod scratch;
 #[allow(dead_code, reason = "only some suites test dead connections")]
 pub mod silence;

@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::{Relay, Ws, command, event, opcode, wait_until};
+use super::routing::{expect_refused, expect_routed, roster};
+use super::{Relay, Ws, event, opcode, wait_until};
 
 const CONTROL: &str = r#"{"control":{"accepts":["control.cancel"]}}"#;
 
@@ -13,27 +14,13 @@ fn claim(relay: &Relay, name: &str, capabilities: &str, session: &str) -> Ws {
     agent
 }
 
-fn roster(client: &mut Ws, session: &str) -> Vec<Value> {
-    client.text(r#"{"type":"roster","id":"r"}"#);
-    let roster = client.json();
-    roster["entries"].as_array().unwrap().iter().filter(|entry| entry["session"] == session).cloned().collect()
+fn entries(client: &mut Ws, session: &str) -> Vec<Value> {
+    roster(client).into_iter().filter(|entry| entry["session"] == session).collect()
 }
 
 /// Returns the agents that claim a session.
 fn claimants(client: &mut Ws, session: &str) -> Vec<String> {
-    roster(client, session).iter().map(|entry| entry["agent"].as_str().unwrap().to_owned()).collect()
-}
-
-fn expect_routed(sender: &mut Ws, session: &str, to: &mut Ws) {
-    let sent = command("control.cancel", session).build();
-    sender.text(&sent);
-    sender.sync();
-    to.expect(&[sent]);
-}
-
-fn expect_ambiguous(sender: &mut Ws, session: &str) {
-    sender.text(command("control.cancel", session).build());
-    sender.expect_error("ambiguous");
+    entries(client, session).iter().map(|entry| entry["agent"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Connects agents to `old`, lets them fall silent, and connects their successors to `new`. Each case has its own
@@ -54,7 +41,7 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
         answering.frame(true, opcode::PONG, b"");
         answering.sync();
     }
-    expect_ambiguous(&mut sender, "overlap");
+    expect_refused(&mut sender, "overlap", "ambiguous");
     assert_eq!(overlapping.recv().opcode, opcode::PING);
     overlapping.sync();
     let mut waiting = Ws::hello_with(new, "emitter", "waiting", CONTROL);
@@ -64,7 +51,7 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
     // Only the new connection of the waiting agent declares commands.
     wait_until(
         "the waiting agent has its claim back",
-        || matches!(&roster(&mut sender, "waiting")[..], [only] if only["control"].is_object()),
+        || matches!(&entries(&mut sender, "waiting")[..], [only] if only["control"].is_object()),
     );
     expect_routed(&mut sender, "waiting", &mut waiting);
     let successors = [
@@ -76,13 +63,13 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
         wait_until("only the successor claims the session", || claimants(&mut sender, session) == [name]);
         expect_routed(&mut sender, session, agent);
     }
-    expect_ambiguous(&mut sender, "shared");
+    expect_refused(&mut sender, "shared", "ambiguous");
     [&mut live, &mut rival].into_iter().for_each(Ws::sync);
 
     // The agent that was only busy is still connected. A mere pong gives it its regular claim back.
     busy.frame(true, opcode::PONG, b"");
     wait_until("both agents claim the session", || claimants(&mut sender, "busy").len() == 2);
-    expect_ambiguous(&mut sender, "busy");
+    expect_refused(&mut sender, "busy", "ambiguous");
     drop(reader);
     wait_until("the rival has left", || claimants(&mut sender, "busy") == ["busy"]);
     expect_routed(&mut sender, "busy", &mut busy);
