@@ -12,6 +12,11 @@ instruction_counts() {
     timeout 1200 perf/instructions
 }
 
+# Runs every feature and one wave of vanishing consumers, and checks the relay's resident and kernel memory.
+soak() {
+    timeout 300 "$AEP_PYTHON" perf/soak.py target/release/aep-relay --duration 40
+}
+
 # Checks the generated deployment files with the programs that read them.
 deployment_files() {
     local files=$PWD/target/ci/deployment kind
