@@ -3,6 +3,8 @@
 
 Needs nats-server and `cargo build --release --features load`. Each pair is measured back to back on fresh
 processes, and the medians are printed as Markdown. The defaults take about five minutes.
+
+With --split, compare one cluster of four relays with two clusters of two and four clusters of one instead.
 """
 
 import argparse
@@ -20,9 +22,12 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+from failover import summary
 
 Figures = dict[str, float]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("AEP_")}
@@ -31,6 +36,9 @@ BATCH = 50
 PUBLISHERS = 32
 PUBLISH_MIB = 32
 RECEIVE_MIB = 8
+SPLIT_RELAYS = 4
+SPLIT_GROUPS = (1, 2, 4)
+SPLIT_EVENTS_PER_SECOND = 6000
 
 
 @dataclass
@@ -173,6 +181,20 @@ class Bench:
             events = self.load("ingest", fleet[:1], f"--publishers={PUBLISHERS}")["published"]
             return {name: 1e6 * (server.cpu_seconds() - before[name]) / events for name, server in watched.items()}
 
+    def split_costs(self, groups: int) -> Figures:
+        """Spread a fixed rate over four relays in `groups` clusters. Return the CPU µs per event of the whole load."""
+        with nats_server() as nats, ExitStack() as stack:
+            names = [f"--cluster-name=group{index % groups}" for index in range(SPLIT_RELAYS)]
+            relays = [stack.enter_context(self.relay(nats, name)) for name in names]
+            options = [f"--publishers={PUBLISHERS // groups}", f"--rate={SPLIT_EVENTS_PER_SECOND // groups}"]
+            before = [server.cpu_seconds() for server in (nats, *relays)]
+            with ThreadPoolExecutor(groups) as pool:
+                loads = [pool.submit(self.load, "ingest", relays[group::groups], *options) for group in range(groups)]
+            events = sum(load.result()["published"] for load in loads)
+            after = [server.cpu_seconds() for server in (nats, *relays)]
+        nats_cost, *relay_costs = (1e6 * (end - start) / events for start, end in zip(before, after, strict=True))
+        return {"busiest": max(relay_costs), "nats": nats_cost, "rate": events / self.seconds}
+
     def stall(self) -> float:
         """Return by how many MiB the relay grows while NATS is stopped and WebSocket publishers keep sending."""
         limits = [f"--cluster-publish-bytes={PUBLISH_MIB}MiB", f"--receive-bytes={RECEIVE_MIB}MiB", "--max-body=1MiB"]
@@ -234,6 +256,23 @@ def print_sizing(figures: Figures) -> None:
             print(f"| {consumers:,} | {rate} | {relays} | {limit} | {ceiling:,.0f} | {bottleneck} |")
 
 
+def print_split(bench: Bench, rounds: int) -> None:
+    """Measure each layout once per round, in rotating order. Calculate the ratios within each round."""
+    results: dict[int, list[Figures]] = {groups: [] for groups in SPLIT_GROUPS}
+    for number in range(rounds):
+        first = number % len(SPLIT_GROUPS)
+        for groups in SPLIT_GROUPS[first:] + SPLIT_GROUPS[:first]:
+            results[groups].append(bench.split_costs(groups))
+    print("| Clusters × relays | Events/s | Busiest relay, µs per event | Ratio | NATS, µs per event | Ratio |")
+    print("|---|---:|---:|---:|---:|---:|")
+    for groups, runs in results.items():
+        cells = [f"{groups} × {SPLIT_RELAYS // groups}", summary([run["rate"] for run in runs], 0)]
+        for name in ("busiest", "nats"):
+            ratios = [run[name] / whole[name] for run, whole in zip(runs, results[1], strict=True)]
+            cells += [summary([run[name] for run in runs], 1), summary(ratios, 2)]
+        print(f"| {' | '.join(cells)} |")
+
+
 def measure_round(bench: Bench) -> Figures:
     figures = bench.fanout(1) | bench.fanout(BATCH)
     for servers in (1, 3):
@@ -247,9 +286,13 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3, help="length of each measurement")
     parser.add_argument("--rounds", type=int, default=4, help="how often each measurement is repeated")
     parser.add_argument("--consumers", type=int, default=1000, help="consumers in the fan-out scenarios")
+    parser.add_argument("--split", action="store_true", help="compare one cluster with one for each group of teams")
     arguments = parser.parse_args()
     prepare_process()
     bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
+    if arguments.split:
+        print_split(bench, arguments.rounds)
+        return
     figures = medians(arguments.rounds, lambda: measure_round(bench))
     print_targets(figures, bench.consumers, bench.stall())
     print_sizing(figures)

@@ -1,7 +1,7 @@
 //! Credentials, TLS, monitoring, the documented quick start, and other clients behind a balancer.
 
 use std::fs;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
@@ -125,21 +125,8 @@ fn only_a_clustered_relay_runs_the_cluster_thread() {
 
 /// Starts nginx with the manual's configuration, and returns its address.
 fn documented_nginx(nginx: &Path, site: &Site, relays: &[Relay; 3]) -> (Program, SocketAddr) {
-    let balancer = site.address(18080);
-    let mut config = documented("nginx").replace("127.0.0.1:8080", &balancer.to_string());
-    for (index, relay) in (1..).zip(relays) {
-        config = config.replace(&format!("relay{index}:8787"), &relay.address().to_string());
-    }
-    let paths =
-        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path tmp;")).concat();
-    let config = format!(
-        "daemon off; master_process off; pid pid; error_log log; events {{}} http {{ access_log off; {paths} {config} }}"
-    );
-    fs::write(site.directory.join("nginx.conf"), config).unwrap();
-    let nginx =
-        Program::start(Command::new(nginx).arg("-p").arg(&site.directory).args(["-e", "log", "-c", "nginx.conf"]));
-    wait_until("nginx listens", || TcpStream::connect(balancer).is_ok());
-    (nginx, balancer)
+    let upstreams = (1..).zip(relays).map(|(index, relay)| (format!("relay{index}"), relay));
+    crate::nginx::start(nginx, site, documented("nginx"), upstreams)
 }
 
 #[test]

@@ -95,8 +95,9 @@ impl Ws {
         ws
     }
 
+    /// Sends a `hello`, and reads the relay's.
     #[track_caller]
-    fn say_hello(&mut self, role: &str, name: &str, capabilities: &str) {
+    pub fn say_hello(&mut self, role: &str, name: &str, capabilities: &str) {
         self.text(format!(
             r#"{{"type":"hello","versions":["0.1"],"role":"{role}","identity":{{"agent":"{name}","instance":"{name}-1"}},"capabilities":{capabilities}}}"#
         ));
