@@ -74,7 +74,7 @@ async def run_scenarios(load: Load, wave: int) -> None:
             (activity.command_after_network_change, 15),
             (activity.expire_jwt, 20),
             (activity.rotate_token, 5),
-            (services.tracked_tasks, 2),
+            (services.tracked_tasks, 1),
             (services.device_pair, 4),
             (services.operator, 5),
         ):

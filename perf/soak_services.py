@@ -7,7 +7,8 @@ import uuid
 from soak_client import Client, Json, expect, receive_type, target
 from soak_load import Load
 
-TASKS = 20
+# Enough tasks per worker to fill the session logs and the database cache in the first quarter of a 20-minute run.
+TASKS = 60
 CALLS = 5
 # The share of workers and devices that vanish instead of closing their connections.
 VANISHING_SHARE = 0.25
