@@ -266,7 +266,8 @@ struct SnapshotTarget {
 /// events of the snapshot.
 fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>, Option<SnapshotTarget>) {
     let buffers_path = config.snapshot.as_ref().filter(|_| config.history.is_none());
-    let shared = Arc::new(Shared::new(config.limits.clone(), config.cores, config.full_access().is_some()));
+    let (control, principals) = (config.full_access().is_some(), Arc::clone(metrics.principals()));
+    let shared = Arc::new(Shared::with_principals(config.limits.clone(), config.cores, control, principals));
     let (sender, directories) = unbounded();
     let relay = |core: u16| {
         let mut relay = Relay::new(CoreId(core), Arc::clone(&shared), metrics.core(usize::from(core)));

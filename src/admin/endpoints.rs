@@ -12,7 +12,7 @@ pub enum AdminEndpoint {
     Livez,
     /// `GET /readyz`: whether clients should be sent here.
     Readyz,
-    /// `GET /state`
+    /// `GET /state` and `GET /principals`
     State,
     /// `GET /connections`
     Connections,
@@ -129,6 +129,7 @@ pub(super) const PATHS: &[Path<AdminEndpoint>] = &[
     get!("/connections/{}", Token, AdminEndpoint::Connection),
     get!("/sessions", Token, AdminEndpoint::Sessions),
     get!("/sessions/{}", Token, AdminEndpoint::Session),
+    get!("/principals", Token, AdminEndpoint::State),
     get!("/slow", Token, AdminEndpoint::Slow),
     get!("/live", Token, AdminEndpoint::Live),
     get!("/tail", Token, AdminEndpoint::Tail),

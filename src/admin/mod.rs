@@ -14,6 +14,7 @@ pub mod endpoints;
 mod history;
 mod listing;
 mod page;
+mod principals;
 mod state;
 mod tail;
 pub mod watched;
@@ -275,6 +276,10 @@ impl Protocol for AdminListener {
             AdminEndpoint::Page(file) => return Verdict::Respond(page::answer(file, request.head)),
             AdminEndpoint::Livez => return probe(watched.vitals.is_live()),
             AdminEndpoint::Readyz => return probe(watched.vitals.is_ready()),
+            AdminEndpoint::State if request.target.path == principals::PATH => {
+                let (Ok(response) | Err(response)) = principals::list(watched.metrics.principals(), request.target);
+                return Verdict::Respond(response);
+            }
             AdminEndpoint::State => {
                 let uptime = out.out().now().0 / 1000;
                 return Verdict::Respond(json_response(

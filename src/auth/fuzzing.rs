@@ -32,7 +32,7 @@ pub fn fuzz_claim_rules(input: &[u8]) {
     {
         assert_eq!((&*claims.aud, &*claims.hd), ("aep-relay", "example.com"));
         let is_member = claims.groups.iter().flat_map(|list| list.split(',')).any(|name| name.trim() == "payments");
-        assert!(claims.aep.is_some() || granted.principal("fuzz".into(), None).inspect == is_member);
+        assert!(claims.aep.is_some() || granted.principal(Default::default()).inspect == is_member);
     }
 
     settings.rules.push(ClaimRule { when: Vec::new(), grants: rule.to_owned() });
@@ -58,7 +58,7 @@ fn check_literal_subject(settings: &ClaimSettings, subject: &str) {
     for (name, value) in [("aud", "aep-relay"), ("hd", "example.com"), ("sub", subject)] {
         claims.string(name, value);
     }
-    let principal = decide(settings, &claims.finish()).expect("the token is admitted").principal("fuzz".into(), None);
+    let principal = decide(settings, &claims.finish()).expect("the token is admitted").principal(Default::default());
     let (grants, prefix) = (ActivityGrants::of(&principal), format!("{subject}/"));
     assert!(!principal.inspect && grants.read.is_empty() && grants.command.is_empty() && grants.erase.is_empty());
     let is_usable = !subject.is_empty() && !subject.contains(char::is_control);

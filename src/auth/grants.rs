@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::base::excerpt::excerpt;
-use crate::protocol::principal::{EventRate, Principal, TenantGrant};
+use crate::ops::principals::PrincipalUsage;
+use crate::protocol::principal::{Principal, TenantGrant};
 use crate::relay::filter::grants::{ActivityGrants, GrantList};
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
@@ -50,9 +51,9 @@ impl TokenGrants {
         (self.inspect || !other.inspect) && self.tenants.covers(&other.tenants) && self.activity.covers(&other.activity)
     }
 
-    pub(super) fn principal(&self, name: Arc<str>, rate: Option<Arc<EventRate>>) -> Principal {
+    pub(super) fn principal(&self, usage: Arc<PrincipalUsage>) -> Principal {
         let Self { activity, inspect, tenants, .. } = self.clone();
-        Principal { name, inspect, tenants, activity, account: None, rate }
+        Principal { name: usage.name().into(), inspect, tenants, activity, account: None, usage }
     }
 }
 

@@ -79,8 +79,8 @@ impl AccessPolicy {
                 return Err(error("name must be 1 to 256 bytes long, without control characters"));
             }
             let grants = TokenGrants::parse(&token.grants).map_err(|problem| error(&problem))?;
-            let name = Arc::from(format!("token:{}", token.name));
-            let principal = Arc::new(grants.principal(Arc::clone(&name), usage.rate_of(name)));
+            let name = format!("token:{}", token.name);
+            let principal = Arc::new(grants.principal(usage.principals.usage_of(&name)));
             let scoped = ScopedToken { principal, expires_ms: u64::MAX, grants, proof: TokenProof::Named(token.hash) };
             if named.insert(token.hash, Arc::new(scoped)).is_some() {
                 return Err(error(
@@ -166,8 +166,8 @@ impl AccessPolicy {
             AccountGrant { name, token_id: std::array::from_fn(|index| signed[index]), expires_ms, issued_ms, jwt_id }
         });
         let subject = jwt.subject.as_deref().unwrap_or_default();
-        let name = Arc::from(format!("{}{subject}", issuer.settings.principal_prefix));
-        let principal = Arc::new(Principal { account, ..grants.principal(Arc::clone(&name), usage.rate_of(name)) });
+        let name = format!("{}{subject}", issuer.settings.principal_prefix);
+        let principal = Arc::new(Principal { account, ..grants.principal(usage.principals.usage_of(&name)) });
         let proof = JwtProof { jwt, issuer: iss.to_owned(), mapping_id: AtomicU64::new(issuer.mapping_id) };
         Ok(Arc::new(ScopedToken { principal, expires_ms, grants, proof: TokenProof::Jwt(Box::new(proof)) }))
     }

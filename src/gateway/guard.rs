@@ -167,19 +167,21 @@ impl ClientGuard {
         Ok(())
     }
 
-    /// Checks that the token is still valid after an upload, and charges the body's lines to its principal.
+    /// Checks that the token is still valid after an upload, and charges the body's lines and bytes to its principal.
     pub(super) fn admit_body(&mut self, out: &dyn Outbox, conn: ConnId, tag: u32, body: &[u8]) -> Result<(), Denial> {
         let Some(GuardedRequest { token: Some(token), has_events, .. }) = self.requests.get(conn) else {
             return Ok(());
         };
         let checked = self.tokens.policy().0.check(token, milliseconds(out.time_of_day()));
         checked.map_err(|lapse| Denial::of(out, lapse.into()))?;
-        let Some(rate) = token.principal.rate.as_ref().filter(|_| *has_events) else { return Ok(()) };
+        if !has_events {
+            return Ok(());
+        }
         let events = match BodyKind::of_tag(tag) {
             BodyKind::Single => 1,
             BodyKind::Lines => memchr::memchr_iter(b'\n', body).count() + usize::from(!body.ends_with(b"\n")),
         };
-        rate.try_charge(events, out.now()).map_err(|at| {
+        token.principal.usage.try_charge(events, body.len(), out.now()).map_err(|at| {
             Denial::over_limit(
                 "AEP_PRINCIPAL_RATE: this token or JWT subject is publishing too fast; retry later",
                 at.0 - out.now().0,

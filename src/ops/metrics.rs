@@ -56,6 +56,7 @@ pub use labels::{
 pub use value::{Counter, Counters, Gauge, Gauges, Histogram};
 
 use crate::limits::Limits;
+use crate::ops::principals::PrincipalTable;
 use limit_usage::LimitRow;
 use value::{MetricValue, Sample};
 
@@ -252,6 +253,7 @@ pub struct Metrics {
     cores: usize,
     threads: Arc<[&'static str]>,
     limit_rows: Arc<[LimitRow]>,
+    principals: Arc<PrincipalTable>,
 }
 
 impl Metrics {
@@ -266,7 +268,14 @@ impl Metrics {
     pub fn with_threads(cores: usize, threads: &[&'static str]) -> Self {
         let sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
         let feature_sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
-        Self { sets, feature_sets, cores, threads: threads.into(), limit_rows: Arc::default() }
+        Self {
+            sets,
+            feature_sets,
+            cores,
+            threads: threads.into(),
+            limit_rows: Arc::default(),
+            principals: Arc::default(),
+        }
     }
 
     /// Also reports the usage of `limits`.
@@ -297,6 +306,10 @@ impl Metrics {
     /// Returns the feature metrics of a core. The values of an unknown core are not reported.
     pub(crate) fn core_features(&self, index: usize) -> Arc<FeatureMetrics> {
         self.feature_sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn principals(&self) -> &Arc<PrincipalTable> {
+        &self.principals
     }
 
     /// Encodes all metrics for a scrape.

@@ -12,6 +12,7 @@ pub(crate) mod machine;
 pub mod metrics;
 pub mod origins;
 pub(crate) mod platform;
+pub(crate) mod principals;
 pub(crate) mod proxies;
 pub mod relay_url;
 pub(crate) mod renewable;

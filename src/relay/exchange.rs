@@ -216,6 +216,7 @@ impl Relay {
     /// Counts the evicted sessions that were still active, and logs a warning at most once a minute.
     pub(super) fn report_active_evictions(&mut self, out: &mut dyn Outbox) {
         let (now, count) = (out.now(), self.owner.take_active_evictions(out.now()));
+        self.owner.log_evicted_principal(now);
         // With a stored history, an eviction loses nothing.
         if count == 0 || self.owner.has_archive() {
             return;

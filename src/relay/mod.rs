@@ -443,6 +443,8 @@ impl Protocol for Relay {
         // old limit schedules none for the sessions that it creates.
         self.session_cap
             .push(OwedEvictions { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
+        // A delay that was computed from the previous rates may be far too long now.
+        self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
         self.set_shared(shared);
     }
 

@@ -18,6 +18,7 @@ use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
+use crate::ops::principals::{BufferLimit, PrincipalTable, PrincipalUsage};
 use crate::protocol::owners::Owners;
 use crate::wire::json::ObjectWriter;
 
@@ -69,6 +70,9 @@ pub struct Counts {
     refusals: LogThrottle,
     /// Throttles the warning that active sessions are evicted.
     pub(crate) active_evictions: CacheAligned<LogThrottle>,
+    /// Throttles the line that names a principal whose events are evicted.
+    pub(crate) principal_evictions: CacheAligned<LogThrottle>,
+    principals: Arc<PrincipalTable>,
     /// Every core writes this for each batch.
     tick: CacheAligned<AtomicU64>,
     /// The number of sessions minus the reserved evictions. It can be briefly negative if the memory budget evicts a
@@ -86,6 +90,16 @@ impl Shared {
     /// Creates the shared state for `cores` cores.
     #[must_use]
     pub fn new(limits: Limits, cores: usize, control: bool) -> Self {
+        Self::with_principals(limits, cores, control, Arc::default())
+    }
+
+    /// Like [`Shared::new`], but records the principals' sessions in the given table.
+    pub(crate) fn with_principals(
+        limits: Limits,
+        cores: usize,
+        control: bool,
+        principals: Arc<PrincipalTable>,
+    ) -> Self {
         Self {
             replay_budget: PoolBudget::new(limits.replay_bytes_max),
             control,
@@ -102,6 +116,8 @@ impl Shared {
                 replay_bytes: CacheAligned(AtomicUsize::new(0)),
                 refusals: LogThrottle::default(),
                 active_evictions: CacheAligned(LogThrottle::default()),
+                principal_evictions: CacheAligned(LogThrottle::default()),
+                principals,
                 tick: CacheAligned(AtomicU64::new(1)),
                 sessions: CacheAligned(AtomicIsize::new(0)),
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
@@ -232,21 +248,40 @@ impl Shared {
     /// Returns the core that has the least recently written session, and that session's tick.
     #[must_use]
     pub fn oldest(&self) -> Option<(CoreId, u64)> {
-        self.oldest_of(|_| true)
+        self.oldest_of(None, None)
     }
 
     /// Returns the core and tick of the least recently written session on any core but `except`.
     #[must_use]
     pub fn oldest_elsewhere(&self, except: CoreId) -> Option<(CoreId, u64)> {
-        self.oldest_of(|core| core != except)
+        self.oldest_of(None, Some(except))
     }
 
-    fn oldest_of(&self, eligible: impl Fn(CoreId) -> bool) -> Option<(CoreId, u64)> {
+    pub(crate) fn principals(&self) -> &Arc<PrincipalTable> {
+        &self.counts.principals
+    }
+
+    /// Returns the core and tick of the session that the session limit must evict next.
+    pub(crate) fn next_session_to_evict(&self) -> Option<(CoreId, u64)> {
+        let heaviest = self.principals().heaviest(BufferLimit::Sessions, self.limits.sessions_max, None);
+        self.oldest_of(heaviest.as_deref(), None)
+    }
+
+    /// Returns the core and tick of the least recently written session of one principal or of all.
+    pub(crate) fn oldest_of(
+        &self,
+        principal: Option<&PrincipalUsage>,
+        except: Option<CoreId>,
+    ) -> Option<(CoreId, u64)> {
+        let oldest = |core: CoreId, status: &OwnerStatus| match principal {
+            Some(principal) => principal.oldest_on(usize::from(core.0)),
+            None => status.oldest(),
+        };
         (0u16..)
             .map(CoreId)
             .zip(&self.counts.owners)
-            .filter(|(core, _)| eligible(*core))
-            .filter_map(|(core, status)| Some((core, status.oldest()?)))
+            .filter(|(core, _)| Some(*core) != except)
+            .filter_map(|(core, status)| Some((core, oldest(core, status)?)))
             .min_by_key(|(_, tick)| *tick)
     }
 }

@@ -18,8 +18,8 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
 }
 
 /// Creates the state that all gateways share. It accepts no scoped token until [`apply`] is called.
-pub(super) fn link(config: &Config, cores: EngineHandle) -> Arc<AuthLink> {
-    let usage = Arc::new(ClientUsage::new(config.clients.clone()));
+pub(super) fn link(config: &Config, cores: EngineHandle, metrics: &Metrics) -> Arc<AuthLink> {
+    let usage = Arc::new(ClientUsage::new(config.clients.clone(), Arc::clone(metrics.principals())));
     let authority = Arc::new(Authority::new(AccessPolicy::default(), usage));
     Arc::new(AuthLink { authority, verifier: OnceLock::new(), wake: Box::new(move |core| _ = cores.rouse(core)) })
 }
@@ -34,13 +34,23 @@ pub(super) fn start(
 ) -> Result<(), String> {
     let (vitals, feature_metrics) = (Arc::clone(vitals), metrics.thread_features(thread));
     link.authority.report_to(KeyReport { vitals, metrics: metrics.thread(thread), feature_metrics });
+    apply_rates(link, config);
     apply(link, config)
+}
+
+/// Applies the configuration's publishing rates, also to connections that are already open.
+pub(super) fn apply_rates(link: &AuthLink, config: &Config) {
+    let rates = config.auth.as_ref().map(|auth| auth.rates.clone()).unwrap_or_default();
+    link.authority.usage.principals.set_rates(config.clients.principal_rates, rates);
 }
 
 /// Makes the configuration's tokens valid, and starts the JWT threads when they are first needed. Keys are fetched
 /// only for an issuer whose way of fetching them is new.
 pub(super) fn apply(link: &AuthLink, config: &Config) -> Result<(), String> {
     let policy = AccessPolicy::new(config.auth.as_ref(), &link.authority.usage)?;
+    if !policy.is_empty() {
+        link.authority.usage.principals.enable();
+    }
     let no_thread = |error: std::io::Error| format!("cannot start the JWT verification threads: {error}");
     if !policy.issuers().is_empty() && link.verifier.get().is_none() {
         let _was_unset = link.verifier.set(VerifyQueue::start(Arc::clone(&link.authority)).map_err(no_thread)?);

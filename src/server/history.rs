@@ -63,6 +63,8 @@ fn import_snapshot(
     let limits =
         Limits { buffer_events_max: unlimited, sessions_max: unlimited, replay_bytes_max, ..config.limits.clone() };
     let buffers = Arc::new(Shared::new(limits, 1, false));
+    // The history takes over the sessions' principals too.
+    buffers.principals().enable();
     let mut relays = [Relay::new(CoreId(0), buffers, Arc::default())];
     if snapshot::restore(path, &mut relays, &shared.counts.lapsed_claims, false) {
         let events = import::import(database, &relays, now_ms())?;

@@ -60,7 +60,7 @@ impl ConfigReloader {
         tls: Option<ServerTls>,
         manager: ServiceManager,
     ) -> Self {
-        let auth = auth::link(&config, cores.clone());
+        let auth = auth::link(&config, cores.clone(), &metrics);
         let config = Mutex::new(Arc::new(config));
         Self {
             config,
@@ -185,6 +185,7 @@ impl ConfigReloader {
             applied.map_err(|problem| ReloadError::Wrong(ConfigError::new(problem)))?;
         }
         if !changed.is_empty() {
+            auth::apply_rates(&self.auth, &config);
             self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
             self.live.set_core_settings(config.core_settings.clone());
             self.cores.reload();

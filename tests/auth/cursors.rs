@@ -2,7 +2,7 @@
 
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../relay/cursor/client.rs"]
-mod client;
+pub mod client;
 
 use std::collections::HashMap;
 

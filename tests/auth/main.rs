@@ -7,6 +7,7 @@ mod accounts;
 #[cfg(feature = "client")]
 mod clients;
 mod cursors;
+mod fairness;
 mod fixture;
 mod grants;
 mod issuer;

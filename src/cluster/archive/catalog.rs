@@ -264,7 +264,7 @@ impl StreamCatalog {
     pub(super) fn horizon(&self) -> LossHorizon {
         let unread = if self.is_complete { self.unread } else { self.floor };
         let forgotten = unread.max(self.dropped.min(self.floor));
-        LossHorizon { removed: self.floor, forgotten, unattributed: self.gap.max(self.hole) }
+        LossHorizon { removed: self.floor, forgotten, unattributed: self.gap.max(self.hole), ..LossHorizon::default() }
     }
 
     pub(super) fn session(&self, name: &str) -> Option<&CatalogSession> {

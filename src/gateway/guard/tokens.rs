@@ -107,7 +107,7 @@ impl TokenResolver {
     fn defer(&mut self, out: &dyn Outbox, conn: ConnId, text: &[u8], hash: TokenHash) -> Option<Verification> {
         let Some(verifier) = self.link.verifier.get() else { return Some(Err(UNKNOWN)) };
         let (link, reply_to, core) = (Arc::clone(&self.link), self.reply_to.clone(), out.core());
-        link.authority.usage.note_time(out.now());
+        link.authority.usage.principals.note_time(out.now());
         let reply = Box::new(move |result| {
             if reply_to.send((conn, result)).is_ok() {
                 (link.wake)(core);

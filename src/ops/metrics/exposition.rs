@@ -16,6 +16,18 @@ use super::process::process_metrics;
 use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
 use crate::ops::log;
+use crate::ops::principals::{UsageMeasure, top};
+
+/// Each metric by principal has series for at most this many, those with the highest values.
+const PRINCIPALS_MAX: usize = 10;
+/// The name, help and value of each gauge by principal.
+const PRINCIPAL_GAUGES: [(&str, &str, UsageMeasure); 3] = [
+    ("principal_sessions", "Sessions in memory, for the principals with the most.", |report| report.sessions),
+    ("principal_buffer_bytes", "Replay buffer bytes, for the principals with the most.", |report| report.buffer_bytes),
+    ("principal_history_bytes", "Stored history bytes, for the principals with the most.", |report| {
+        report.history_bytes
+    }),
+];
 
 /// A released row, and the row of the feature metrics whose series are reported under its name.
 const CONTINUED: (&str, &str) = ("requests", "route_requests");
@@ -120,6 +132,7 @@ impl Collector for RelayCollector {
         }
         encode_busy(&mut encoder, metrics)?;
         encode_limits(&mut encoder, metrics)?;
+        encode_principals(&mut encoder, metrics)?;
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("commit", COMMIT)];
         encoder
             .encode_descriptor(
@@ -170,6 +183,25 @@ fn encode_busy(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::R
     for (core, set) in metrics.cores().enumerate() {
         let labels = [("core", core.to_string())];
         metric.encode_family(&labels)?.encode_counter::<NoLabelSet, f64, f64>(&set.turn_seconds.sum(), None)?;
+    }
+    Ok(())
+}
+
+/// Encodes the usage of the heaviest principals.
+fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
+    let mut reports = metrics.principals().reports();
+    for (name, help, measure) in PRINCIPAL_GAUGES {
+        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for report in top(&mut reports, measure, PRINCIPALS_MAX) {
+            metric.encode_family(&[("principal", &*report.principal)])?.encode_gauge(&measure(report))?;
+        }
+    }
+    let help = "Bytes published with scoped tokens, for the principals with the most.";
+    let mut metric = encoder.encode_descriptor("principal_published_bytes", help, None, MetricType::Counter)?;
+    for report in top(&mut reports, |report| report.bytes, PRINCIPALS_MAX) {
+        metric
+            .encode_family(&[("principal", &*report.principal)])?
+            .encode_counter::<NoLabelSet, u64, u64>(&report.bytes, None)?;
     }
     Ok(())
 }

@@ -79,7 +79,8 @@ impl<'a> DiskStore<'a> {
 impl EventStore for DiskStore<'_> {
     fn horizon(&self) -> LossHorizon {
         let ArrivalBounds { removed, forgotten, unattributed, .. } = self.database.bounds();
-        LossHorizon { removed, forgotten, unattributed }
+        let thinned = self.database.thinned();
+        LossHorizon { removed, thinned: thinned.until, thinnings: thinned.version, forgotten, unattributed }
     }
 
     fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {

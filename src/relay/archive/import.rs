@@ -48,9 +48,11 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
                 if is_unused {
                     database.skip_to(imported_range(*arrival).0);
                 }
-                let mut result = Ok(false);
+                let (mut result, principal) = (Ok(false), directory.principal(*session));
                 directory.scan(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
-                    if let Some(event) = parser.parse(stored.raw).ok().and_then(|event| incoming(&event, &mut label)) {
+                    if let Some(event) =
+                        parser.parse(stored.raw).ok().and_then(|event| incoming(&event, principal, &mut label))
+                    {
                         result = database.append(&event, now_ms);
                     }
                     false

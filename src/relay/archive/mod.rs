@@ -22,6 +22,7 @@ use tracing::{error, info, warn};
 
 use crate::engine::service::CoreId;
 use crate::ops::metrics::FeatureMetrics;
+use crate::ops::principals::PrincipalUsage;
 use crate::relay::buffer::agent_hash;
 use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::mail::archive::{ArchiveLink, ArchiveMail, ArchiveRequest, ArchiveStatus};
@@ -196,6 +197,9 @@ impl ArchiveWorker {
         if let Ok((bytes, _)) = self.database.size() {
             self.metrics.history_bytes.set(bytes);
         }
+        if let Ok(Some(shares)) = self.database.take_shares() {
+            self.shared.principals().set_history_bytes(shares);
+        }
         self.metrics.history_span_seconds.set(self.database.span_ms(now_ms) / 1000);
     }
 
@@ -315,7 +319,7 @@ fn append(database: &mut HistoryDatabase, owned: &mut OwnedBatch, now_ms: u64) -
     owned.batch.make_fingerprints_unique(owned.arrival);
     let (mut stored, mut label) = (0, String::new());
     for (index, event) in (0..).zip(owned.batch.events()) {
-        match incoming(&event, &mut label) {
+        match incoming(&event, owned.publisher(index as usize), &mut label) {
             Some(event) if database.append(&event, now_ms)? => stored += 1,
             Some(_) => owned.stored_before.push(index),
             None => database.skip_to(database.bounds().last + 1),
@@ -325,7 +329,11 @@ fn append(database: &mut HistoryDatabase, owned: &mut OwnedBatch, now_ms: u64) -
 }
 
 /// Returns what is stored of an event, or `None` if it has no session. `label` is a buffer.
-fn incoming<'a>(event: &Event<'a>, label: &'a mut String) -> Option<IncomingEvent<'a>> {
+fn incoming<'a>(
+    event: &Event<'a>,
+    publisher: Option<&Arc<PrincipalUsage>>,
+    label: &'a mut String,
+) -> Option<IncomingEvent<'a>> {
     // The key is fixed, because later processes compare the hashes. Only events of one session are compared, and a
     // client that may publish to a session can already suppress an event by using its id first.
     let mut identity = SipHasher13::new();
@@ -337,6 +345,7 @@ fn incoming<'a>(event: &Event<'a>, label: &'a mut String) -> Option<IncomingEven
         session: event.session()?,
         // A command's `agent` names its sender, not the session's agent.
         agent: if event.scope() == Scope::Command { 0 } else { agent_hash(event.agent()) },
+        principal: publisher.map_or(0, |publisher| publisher.key()),
         position: event.position().map(convert::placement_of),
         identity: identity.finish().cast_signed(),
         time_ms: event.time_ms(),

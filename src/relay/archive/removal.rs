@@ -107,7 +107,10 @@ impl ArchiveWorker {
             };
             if unlogged.amount.events > 0 && now_ms.is_none_or(is_time) {
                 let RemovedAmount { events, bytes } = std::mem::take(&mut unlogged.amount);
-                info!(events, bytes, "removed events from the history because {reason}");
+                let heaviest = self.database.last_heaviest().filter(|_| cause == RemovalCause::Size);
+                let heaviest = heaviest.and_then(|key| self.shared.principals().find(key));
+                let principal = heaviest.as_ref().map(|heaviest| heaviest.name());
+                info!(events, bytes, principal, "removed events from the history because {reason}");
             }
         }
     }

@@ -13,6 +13,7 @@
 //! Invariants: both name maps, the occupied slots and the recency lists contain the same sessions, and none of them has
 //! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
+mod holdings;
 mod recency;
 mod tombstones;
 
@@ -22,8 +23,10 @@ use std::sync::Arc;
 
 use crate::base::segment_pool::{NoRoom, SegmentPool};
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
+use crate::ops::principals::{PrincipalTable, PrincipalUsage};
 use crate::relay::buffer::{Admission, Marks, NewEvent, PageCursor, PageEnd, ScanOrder, SessionBuffer, Stored};
 use crate::relay::cursor::CursorTimeline;
+use crate::relay::directory::holdings::{HOLDING_BYTES, Holdings};
 use crate::relay::directory::recency::Recency;
 use crate::relay::directory::tombstones::Tombstones;
 
@@ -111,6 +114,10 @@ pub struct Directory {
     /// The sessions by their last arrival number, duplicates included. After a restore, a number may be too high.
     changes: Recency,
     tombstones: Tombstones,
+    /// `None` without scoped tokens.
+    holdings: Option<Box<Holdings>>,
+    /// Sessions from this generation on are charged for their entry in `holdings`.
+    charged_from: u64,
     scratch: Vec<u8>,
     /// Set when the core ends, for the snapshot: the timeline of the arrival numbers, and the newest one.
     ending: Option<(Arc<CursorTimeline>, u64)>,
@@ -134,6 +141,8 @@ impl Directory {
             recency: Recency::default(),
             tombstones: Tombstones::new(TOMBSTONES_MAX.div_ceil(cores), tombstone_bytes_max),
             changes: Recency::default(),
+            holdings: None,
+            charged_from: u64::MAX,
             scratch: Vec::new(),
             ending: None,
         }
@@ -209,6 +218,57 @@ impl Directory {
         self.ending.as_ref()
     }
 
+    // ── Principals ──
+
+    /// Begins to record each session's principal in `table`, as core number `core` of `cores`.
+    pub(crate) fn track_principals(&mut self, table: &Arc<PrincipalTable>, core: usize, cores: usize) {
+        if self.holdings.is_none() {
+            self.holdings = Some(Box::new(Holdings::new(Arc::clone(table), core, cores)));
+            self.charged_from = self.generation + 1;
+            self.account_all();
+        }
+    }
+
+    /// Stops recording principals, unless the directory already has sessions.
+    pub(crate) fn stop_tracking_principals(&mut self) {
+        if self.names.is_empty() {
+            (self.holdings, self.charged_from) = (None, u64::MAX);
+        }
+    }
+
+    /// Updates what a session's principal holds. Call this after a write, with the scoped principal that published.
+    #[inline]
+    pub(crate) fn account(&mut self, id: SessionId, publisher: Option<&Arc<PrincipalUsage>>) {
+        if let Some(holdings) = &mut self.holdings
+            && let Some(session) = occupied(&mut self.slots, id)
+        {
+            holdings.update(id.slot, bytes_of(&session.name) + session.buffer.held_bytes(), publisher, &self.recency);
+        }
+    }
+
+    fn account_all(&mut self) {
+        if self.holdings.is_some() {
+            (0..self.slots.len() as u32).for_each(|slot| self.account(self.id(slot), None));
+        }
+    }
+
+    /// Returns the principal of a session that is held, if principals are recorded.
+    pub(crate) fn principal(&self, id: SessionId) -> Option<&Arc<PrincipalUsage>> {
+        self.holdings.as_ref()?.principal(id.slot)
+    }
+
+    /// Returns the tick and id of a principal's least recently written session other than `except`.
+    pub(crate) fn oldest_of(&self, principal: &PrincipalUsage, except: Option<SessionId>) -> Option<(u64, SessionId)> {
+        let (tick, slot) = self.holdings.as_ref()?.oldest(principal.key(), except.map(|id| id.slot), &self.recency)?;
+        Some((tick, self.id(slot)))
+    }
+
+    /// Returns the session with this tick, if it is the least recently written of all or of its principal's.
+    pub(crate) fn oldest_at(&self, tick: u64) -> Option<SessionId> {
+        let oldest = self.oldest().filter(|(oldest, _)| *oldest == tick).map(|(_, id)| id);
+        oldest.or_else(|| Some(self.id(self.holdings.as_ref()?.head_at(tick)?)))
+    }
+
     // ── Eviction ──
 
     /// Returns the highest arrival number that may belong to an evicted event of which no marks are left.
@@ -238,6 +298,7 @@ impl Directory {
                 emptied.push(SessionId { slot, generation: *generation });
             }
         }
+        self.account_all();
         emptied.into_iter().filter_map(|id| self.evict(id)).count()
     }
 
@@ -279,7 +340,10 @@ impl Directory {
 
     /// Evicts a session's lowest events until `bytes` bytes are freed or no event is left. Returns the number evicted.
     pub fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
-        occupied(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes))
+        let evicted =
+            occupied(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes));
+        self.account(id, None);
+        evicted
     }
 
     // ── Lookup ──
@@ -442,9 +506,14 @@ impl Directory {
         self.slots.get(id.slot as usize)?.as_ref().filter(|session| session.generation == id.generation)
     }
 
+    /// Returns the bytes that a session is charged in addition to its buffer.
+    fn overhead(&self, name: &str, generation: u64) -> usize {
+        bytes_of(name) + if generation >= self.charged_from { HOLDING_BYTES } else { 0 }
+    }
+
     /// Creates an empty session that inherits its tombstone's marks. The tombstone stays until the write succeeds.
     fn create(&mut self, name: &str, tick: u64) -> Result<SessionId, NoRoom> {
-        self.pool.charge(bytes_of(name))?;
+        self.pool.charge(self.overhead(name, self.generation + 1))?;
         let name: Arc<str> = name.into();
         let buffer = SessionBuffer::new(self.tombstone(&name).copied().unwrap_or_default());
         let slot = self.vacant.pop().unwrap_or_else(|| {
@@ -480,8 +549,17 @@ impl Directory {
         self.recency.remove(id.slot);
         self.changes.remove(id.slot);
         self.names.remove(&session.name);
-        self.pool.release(bytes_of(&session.name));
+        if let Some(holdings) = &mut self.holdings {
+            holdings.remove(id.slot, &self.recency);
+        }
+        self.pool.release(self.overhead(&session.name, id.generation));
         Some(session)
+    }
+
+    /// Returns the bytes that a session counts for its principal.
+    #[cfg(test)]
+    pub(crate) fn held_by(&self, id: SessionId) -> usize {
+        self.find(id).map_or(0, |session| bytes_of(&session.name) + session.buffer.held_bytes())
     }
 
     #[cfg(test)]

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use crate::engine::service::CoreId;
+use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
 use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, Receipt};
@@ -45,8 +46,14 @@ impl Batches {
     }
 
     /// Adds an event to its owner's last batch, and sets the event index in `claim`.
-    pub(super) fn push(&mut self, shared: &Shared, event: Event<'_>, claim: Option<ClaimNote>) {
-        self.push_to(shared, Self::owner_of(shared, &event), event, claim);
+    pub(super) fn push(
+        &mut self,
+        shared: &Shared,
+        event: Event<'_>,
+        claim: Option<ClaimNote>,
+        publisher: Option<&Principal>,
+    ) {
+        self.push_to(shared, Self::owner_of(shared, &event), event, claim, publisher);
     }
 
     /// Like [`Batches::push`], for a caller that knows the event's `owner`. Returns the number of events in the batch.
@@ -57,6 +64,7 @@ impl Batches {
         owner: CoreId,
         event: Event<'_>,
         claim: Option<ClaimNote>,
+        publisher: Option<&Principal>,
     ) -> usize {
         let owner = usize::from(owner.0);
         if owner >= self.by_owner.len() {
@@ -66,6 +74,9 @@ impl Batches {
         let batch = open_batch(shared, &mut self.by_owner[owner], bytes);
         if let Some(claim) = claim {
             batch.claims.push(ClaimNote { event: u32::try_from(batch.batch.len()).unwrap_or(u32::MAX), ..claim });
+        }
+        if publisher.is_some() || !batch.publishers.is_empty() {
+            batch.set_next_publisher(publisher.map(|publisher| &publisher.usage));
         }
         batch.batch.push(event);
         batch.ordinals.push(self.events);

@@ -10,6 +10,7 @@
 use std::collections::HashMap;
 
 use crate::engine::service::{ConnId, CoreId};
+use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
 use crate::relay::ingest::batches::{BATCH_BYTES, Batches};
 use crate::relay::mail::Receipt;
@@ -59,6 +60,7 @@ impl MergedPosts {
         shared: &Shared,
         conn: ConnId,
         event: Event<'_>,
+        publisher: Option<&Principal>,
         has_capacity: &dyn Fn(CoreId) -> bool,
     ) -> bool {
         let bytes = self.iteration_bytes + event.raw().len();
@@ -72,7 +74,7 @@ impl MergedPosts {
         }
         self.iteration_bytes = bytes;
         self.conns.push(conn);
-        let events = self.open.push_to(shared, owner, event, None);
+        let events = self.open.push_to(shared, owner, event, None, publisher);
         self.is_full = events >= shared.budgets.batch_events
             || (events >= MANY_CORES_EVENTS_MAX && shared.owners.cores() > FEW_CORES);
         true

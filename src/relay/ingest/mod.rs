@@ -226,7 +226,9 @@ impl Ingest {
         {
             let given = budget.min(PARSE_BYTES_PER_JOB);
             let (mut left, mut taken) = (given, 0);
-            let mut merge = |conn, event: Event<'_>| self.merged.try_add(shared, conn, event, may_merge);
+            let mut merge = |conn, event: Event<'_>, by: Option<&Principal>| {
+                self.merged.try_add(shared, conn, event, by, may_merge)
+            };
             let parsed = job.parse(shared, parser, &mut left, &mut merge, &mut |bytes| {
                 taken += bytes;
                 largest = largest.max(bytes);
@@ -361,8 +363,14 @@ impl Ingest {
     }
 
     /// Adds a WebSocket event to its owner's batch, and sets the event index in `claim`.
-    pub fn push_websocket_event(&mut self, shared: &Shared, event: Event<'_>, claim: Option<ClaimNote>) {
-        self.websocket_events.push(shared, event, claim);
+    pub fn push_websocket_event(
+        &mut self,
+        shared: &Shared,
+        event: Event<'_>,
+        claim: Option<ClaimNote>,
+        publisher: Option<&Principal>,
+    ) {
+        self.websocket_events.push(shared, event, claim, publisher);
     }
 
     /// Passes the batches of WebSocket events to `take`.
@@ -404,7 +412,7 @@ impl ParsingPost {
         shared: &Shared,
         parser: &mut Parser,
         budget: &mut usize,
-        merge: &mut dyn FnMut(ConnId, Event<'_>) -> bool,
+        merge: &mut dyn FnMut(ConnId, Event<'_>, Option<&Principal>) -> bool,
         on_line: &mut dyn FnMut(usize),
     ) -> Result<ParseProgress, Refusal<Code>> {
         if !self.count(shared.limits.batch_events_max, budget)? {
@@ -438,11 +446,12 @@ impl ParsingPost {
                     return Err(Refusal { line: Some(number), ..Refusal::new(Code::NotGranted, NO_PUBLISH) });
                 }
                 Ok(event) => {
+                    let publisher = self.principal.as_deref();
                     let is_only = self.batches.events() == 0 && self.lines.is_last();
-                    if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event) {
+                    if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event, publisher) {
                         return Ok(ParseProgress::Merged);
                     }
-                    self.batches.push(shared, event, None);
+                    self.batches.push(shared, event, None, publisher);
                 }
                 Err(EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, .. })) => {}
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
@@ -586,7 +595,7 @@ mod tests {
         let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(1));
         for slot in 0..2 {
             with_event(r#""type":"run.started","session":"a","seq":1"#, |event| {
-                ingest.push_websocket_event(&shared, event, None);
+                ingest.push_websocket_event(&shared, event, None, None);
             });
             ingest.reply_after_websocket_events(conn(slot), Vec::new());
         }

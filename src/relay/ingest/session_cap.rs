@@ -16,8 +16,9 @@
 //! ```
 //!
 //! Each eviction is first reserved ([`Shared::claim_eviction`]), so that two cores cannot evict for the same excess.
-//! The victim is the session with the lowest published tick. Its owner evicts it only if that tick is still its oldest.
-//! Otherwise the reservation is cancelled and the check repeats, since the excess may be gone.
+//! The victim is the session with the lowest published tick, of all principals or of the heaviest one. Its owner evicts
+//! it only if it still has that tick. Otherwise the reservation is cancelled and the check repeats, since the excess
+//! may be gone.
 //!
 //! Invariants:
 //! - A core reserves at most one eviction at a time, and only while the request is in flight.
@@ -84,7 +85,7 @@ impl SessionCap {
         while !self.claimed {
             let first = self.due.front_mut()?;
             if first.owed > 0 && shared.claim_eviction() {
-                let Some((core, tick)) = shared.oldest() else {
+                let Some((core, tick)) = shared.next_session_to_evict() else {
                     shared.release_eviction();
                     return None;
                 };

@@ -28,6 +28,7 @@ use std::sync::Arc;
 use crate::base::slab::slab_key;
 use crate::engine::service::{ConnId, CoreId, Group, Mail};
 use crate::ops::metrics::EvictionCause;
+use crate::ops::principals::PrincipalUsage;
 use crate::protocol::shares::ACTIVITY;
 
 use crate::relay::cursor::ResumePoint;
@@ -203,9 +204,27 @@ pub struct OwnedBatch {
     pub arrival: u64,
     /// The indexes of the events that the history thread found to be duplicates, in ascending order.
     pub(crate) stored_before: Vec<u32>,
+    /// Each event index at which the scoped publisher changes, with the new one. Empty without scoped tokens.
+    pub(crate) publishers: Vec<(usize, Option<Arc<PrincipalUsage>>)>,
 }
 
 impl OwnedBatch {
+    /// Returns the scoped principal that published the event at `index`.
+    #[inline]
+    pub(crate) fn publisher(&self, index: usize) -> Option<&Arc<PrincipalUsage>> {
+        let begun = self.publishers.partition_point(|(first, _)| *first <= index);
+        self.publishers[..begun].last()?.1.as_ref()
+    }
+
+    /// Sets the publisher of the event that is added next.
+    #[inline(never)]
+    pub(crate) fn set_next_publisher(&mut self, publisher: Option<&Arc<PrincipalUsage>>) {
+        let next = self.batch.len();
+        if self.publisher(next).map(Arc::as_ptr) != publisher.map(Arc::as_ptr) {
+            self.publishers.push((next, publisher.cloned()));
+        }
+    }
+
     /// Returns whether the history thread found the event at `index` to be a duplicate.
     #[cold]
     pub(crate) fn is_stored_before(&self, index: usize) -> bool {

@@ -186,7 +186,7 @@ pub(crate) struct ArrivalRound {
     pub(crate) reported: u64,
     /// The losses up to this arrival number whose sessions are unknown happened before `cursor=start`.
     pub(crate) excused: u64,
-    /// The archive's removals have been checked up to this arrival number.
+    /// The archive's removals have been checked up to this `LossHorizon::version`.
     pub(crate) checked: u64,
     /// While they are being checked, how far they went and the rank of the next session to report.
     pub(crate) checking: Option<(u64, u64)>,

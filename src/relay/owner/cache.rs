@@ -15,6 +15,7 @@ use crate::relay::shared::Shared;
 impl Owner {
     pub(in crate::relay) fn attach_cluster(&mut self, link: Arc<ClusterLink>) {
         self.cluster = Some(link);
+        self.directory.stop_tracking_principals();
     }
 
     pub(crate) fn set_timeline(&mut self, timeline: Arc<CursorTimeline>) {

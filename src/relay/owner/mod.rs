@@ -18,6 +18,7 @@ mod cache;
 pub mod claims;
 pub(crate) mod commands;
 mod describe;
+mod eviction;
 mod prefetch;
 mod reads;
 pub mod snapshot;
@@ -35,6 +36,7 @@ use crate::base::segment_pool::SegmentPool;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::{CoreMetrics, EvictionCause};
+use crate::ops::principals::PrincipalUsage;
 use crate::protocol::owners::CoreMask;
 
 use super::buffer::{Admission, NewEvent};
@@ -116,6 +118,8 @@ pub struct Owner {
     shared: Arc<Shared>,
     directory: Directory,
     activity: SessionActivity,
+    /// The principal that has last lost events to a limit, until that is logged.
+    last_evicted: Option<(Arc<PrincipalUsage>, EvictionCause)>,
     commands: OwnerCommands,
     interest: Index<CoreId>,
     inputs: VecDeque<(CoreId, OwnerInput)>,
@@ -139,7 +143,7 @@ impl Owner {
     /// Creates the owner for `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        Self {
+        let mut owner = Self {
             core,
             directory: Directory::new(
                 SegmentPool::new(Arc::clone(&shared.replay_budget)),
@@ -165,13 +169,17 @@ impl Owner {
             erasure_sender: None,
             cluster: None,
             archive: None,
-        }
+            last_evicted: None,
+        };
+        owner.track_principals();
+        owner
     }
 
     /// Applies reloaded settings.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
         self.directory.keep_at_most(shared.limits.buffer_events_max);
+        self.track_principals();
     }
 
     pub(crate) fn timeline(&self) -> &Arc<CursorTimeline> {
@@ -378,14 +386,16 @@ impl Owner {
                     self.arrival += 1;
                     self.metrics.duplicates.increment();
                 }
-                Some(session) => match self.write(session, &event, owned.first_tick + ordinal, owed) {
-                    Ok(session) => written = session,
-                    Err(RemoteEviction(core, tick)) => {
-                        sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
-                        self.is_blocked = true;
-                        return OwnerStep::Blocked;
+                Some(session) => {
+                    match self.write(session, &event, owned.publisher(index), owned.first_tick + ordinal, owed) {
+                        Ok(session) => written = session,
+                        Err(RemoteEviction(core, tick)) => {
+                            sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
+                            self.is_blocked = true;
+                            return OwnerStep::Blocked;
+                        }
                     }
-                },
+                }
                 None => self.arrival += 1,
             }
             self.metrics.events_in.increment();
@@ -408,6 +418,7 @@ impl Owner {
         &mut self,
         session: &str,
         event: &Event<'_>,
+        publisher: Option<&Arc<PrincipalUsage>>,
         tick: u64,
         owed: &mut usize,
     ) -> Result<Option<SessionId>, RemoteEviction> {
@@ -421,7 +432,7 @@ impl Owner {
         let written = loop {
             match self.directory.write(session, &new, tick) {
                 Ok(written) => break written,
-                Err(_) if self.free_memory(session, event.raw().len())? => {}
+                Err(_) if self.free_memory(session, event.raw().len(), publisher)? => {}
                 // The event does not fit even after evicting everything. It is still delivered live.
                 Err(_) => break self.directory.write_unkept(session, &new, tick),
             }
@@ -429,6 +440,9 @@ impl Owner {
         self.arrival += 1;
         if written.admission == Admission::Duplicate {
             self.metrics.duplicates.increment();
+        }
+        if let Some(session) = written.session {
+            self.directory.account(session, publisher);
         }
         self.publish_state();
         if written.created {
@@ -466,71 +480,10 @@ impl Owner {
         self.shared.publish_oldest(self.core, self.directory.oldest().map(|(tick, _)| tick));
     }
 
-    /// Frees memory by evicting the least recently written session other than `writer`. If there is none, evicts the
-    /// lowest positions of `writer`. Returns whether anything was evicted.
-    fn free_memory(&mut self, writer: &str, needed: usize) -> Result<bool, RemoteEviction> {
-        let writer = self.directory.session(writer);
-        let here = match writer {
-            Some(writer) => self.directory.oldest_except(writer),
-            None => self.directory.oldest(),
-        };
-        if let Some(session) = self.least_recent(here)? {
-            self.evict(session, EvictionCause::Bytes);
-            return Ok(true);
-        }
-        Ok(writer.is_some_and(|writer| self.directory.trim_lowest(writer, needed) > 0))
-    }
-
-    /// Returns the local session `here` if no other core has an older one. Otherwise returns the core to wait for.
-    fn least_recent(&self, here: Option<(u64, SessionId)>) -> Result<Option<SessionId>, RemoteEviction> {
-        let elsewhere = self.shared.oldest_elsewhere(self.core);
-        match (here, elsewhere) {
-            (Some((tick, session)), Some((_, other))) if tick < other => Ok(Some(session)),
-            (Some((_, session)), None) => Ok(Some(session)),
-            (_, Some((core, tick))) => Err(RemoteEviction(core, tick)),
-            (None, None) => Ok(None),
-        }
-    }
-
-    fn evict(&mut self, session: SessionId, cause: EvictionCause) {
-        self.metrics.sessions_evicted.increment(cause);
-        self.directory.evict(session);
-        self.publish_state();
-        match cause {
-            EvictionCause::Bytes => self.shared.session_evicted(),
-            // Reserving the eviction has already lowered the count.
-            EvictionCause::Sessions => {}
-        }
-    }
-
-    /// Evicts the oldest session if its tick is `tick`. Returns whether it was evicted.
-    pub fn evict_oldest_if(&mut self, tick: u64, cause: EvictionCause) -> bool {
-        match self.directory.oldest() {
-            Some((oldest, session)) if oldest == tick => {
-                self.evict(session, cause);
-                if cause == EvictionCause::Sessions {
-                    self.activity.on_evicted(tick);
-                }
-                true
-            }
-            _ => false,
-        }
-    }
-
     /// Notes the time before [`Owner::run`], to tell later which sessions were written recently.
     #[inline]
     pub(crate) fn note_time(&mut self, now: Now) {
         self.activity.sample(now, || self.directory.newest().next().map_or(0, |(tick, ..)| tick));
-    }
-
-    /// Returns whether the session limit has evicted a session since [`Owner::take_active_evictions`].
-    pub(crate) fn has_evicted(&self) -> bool {
-        self.activity.has_evicted()
-    }
-
-    /// Returns how many active sessions the session limit has evicted since the last call.
-    pub(crate) fn take_active_evictions(&mut self, now: Now) -> u64 {
-        self.activity.take_active_evictions(now)
     }
 
     /// Unblocks the queue after another core has replied to an eviction request. The write is retried either way.
@@ -577,5 +530,7 @@ fn session_note(directory: &Directory, session: Option<SessionId>) -> SessionNot
     buffer.map_or_else(SessionNote::default, SessionNote::of)
 }
 
+#[cfg(test)]
+mod eviction_tests;
 #[cfg(test)]
 mod tests;

@@ -12,6 +12,8 @@
 //! A session's marks summarize its evicted events. `arrivals` has each event's arrival number minus that of the event
 //! before it. Restored events keep their numbers and new events get higher ones, so that cursors stay valid.
 //!
+//! The header of a scoped principal's session also has that `principal`'s name.
+//!
 //! Tombstones come first, as sessions without events. Events are restored through the normal write path under the
 //! current limits, so the oldest sessions are evicted if the snapshot no longer fits.
 //!
@@ -25,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
 use crate::ops::metrics::EvictionCause;
+use crate::ops::principals::PrincipalUsage;
 use crate::protocol::owners::Owners;
 use crate::relay::buffer::{Marks, ScanOrder};
 use crate::relay::directory::Directory;
@@ -109,7 +112,7 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
     out.write_all(b"\n")?;
     for directory in directories {
         for (name, marks) in directory.remembered() {
-            write_head(out, name, marks, &[])?;
+            write_head(out, name, None, marks, &[])?;
             out.write_all(b"\n")?;
         }
     }
@@ -128,7 +131,8 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
             steps.push(stored.arrival - std::mem::replace(&mut previous, stored.arrival));
             true
         });
-        write_head(out, name, buffer.marks(), &steps)?;
+        let principal = directory.principal(id).filter(|principal| principal.key() != 0);
+        write_head(out, name, principal.map(|principal| principal.name()), buffer.marks(), &steps)?;
         counts.events += steps.len();
         let mut result = Ok(());
         directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
@@ -141,9 +145,18 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
     Ok(counts)
 }
 
-fn write_head(out: &mut dyn Write, name: &str, marks: &Marks, steps: &[u64]) -> io::Result<()> {
+fn write_head(
+    out: &mut dyn Write,
+    name: &str,
+    principal: Option<&str>,
+    marks: &Marks,
+    steps: &[u64],
+) -> io::Result<()> {
     let mut head = ObjectWriter::with_capacity(128 + name.len());
     head.string("session", name);
+    if let Some(principal) = principal {
+        head.string("principal", principal);
+    }
     head.raw("marks", &marks.to_json());
     head.raw("arrivals", &array(steps.iter().map(u64::to_string)));
     out.write_all(&head.finish())?;
@@ -196,6 +209,8 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             }
             owner.directory.remember(&session, marks);
         }
+        let principal =
+            head.member("principal").and_then(Value::string).map(|name| shared.principals().usage_of(&name));
         let steps = head.member("arrivals").into_iter().flat_map(|steps| steps.elements());
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
         let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
@@ -209,7 +224,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             }
             *newest = arrival.max(*newest);
             while let Some(owner) = owners.get_mut(owner)
-                && let Err((core, oldest)) = restore(owner, &session, &event, tick, arrival)
+                && let Err((core, oldest)) = restore(owner, &session, &event, principal.as_ref(), tick, arrival)
             {
                 evict(owners, core, oldest, EvictionCause::Bytes);
             }
@@ -218,7 +233,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         counts.events += events;
         counts.sessions += usize::from(events > 0);
         while shared.claim_eviction() {
-            match shared.oldest() {
+            match shared.next_session_to_evict() {
                 Some((core, oldest)) => evict(owners, core, oldest, EvictionCause::Sessions),
                 None => break,
             }
@@ -229,11 +244,21 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
 
 /// Buffers a saved event. If another core must first evict its oldest session, returns that core and the session's
 /// tick.
-fn restore(owner: &mut Owner, session: &str, event: &Event<'_>, tick: u64, arrival: u64) -> Result<(), (CoreId, u64)> {
+fn restore(
+    owner: &mut Owner,
+    session: &str,
+    event: &Event<'_>,
+    principal: Option<&Arc<PrincipalUsage>>,
+    tick: u64,
+    arrival: u64,
+) -> Result<(), (CoreId, u64)> {
     owner.arrival = arrival - 1;
     // The caller enforces the session limit.
     let mut owed = 0;
-    owner.write(session, event, tick, &mut owed).map(|_| ()).map_err(|RemoteEviction(core, oldest)| (core, oldest))
+    owner
+        .write(session, event, principal, tick, &mut owed)
+        .map(|_| ())
+        .map_err(|RemoteEviction(core, oldest)| (core, oldest))
 }
 
 fn invalid_data(what: &str) -> io::Error {

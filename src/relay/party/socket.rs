@@ -49,6 +49,8 @@ pub(in crate::relay) struct DeferredMessage {
     parse: SlicedParse,
     /// Stored here because the message is handled even after its connection has closed.
     principal: Option<Arc<Principal>>,
+    /// Whether the principal's rates have already been charged for it.
+    is_charged: bool,
 }
 
 impl Relay {
@@ -76,11 +78,12 @@ impl Relay {
                     text: text.into_vec(),
                     parse: SlicedParse::default(),
                     principal,
+                    is_charged: false,
                 });
                 self.parties.await_answer(conn);
                 return Flow::Park;
             }
-            Message::Text(text) => return self.handle_text(out, conn, &text, None, principal.as_deref()),
+            Message::Text(text) => return self.handle_text(out, conn, &text, None, principal.as_deref(), false),
             Message::TooLarge => {
                 let detail = "AEP_HELLO_BYTES: the WebSocket's first message (hello) is too large; shorten it";
                 refuse_hello(out.outbox(), conn, HelloError { code: Code::InvalidHello, detail });
@@ -97,10 +100,12 @@ impl Relay {
         if message.parse.walk(&message.text, &mut budget) == Ok(false) {
             return;
         }
-        let Some(DeferredMessage { conn, text, parse, principal }) = self.deferred.pop_front() else { return };
+        let Some(DeferredMessage { conn, text, parse, principal, is_charged }) = self.deferred.pop_front() else {
+            return;
+        };
         self.parties.take_awaiting(conn);
         self.inflow.record_processed(text.len());
-        if self.handle_text(out, conn, &text, Some(parse), principal.as_deref()) == Flow::Continue {
+        if self.handle_text(out, conn, &text, Some(parse), principal.as_deref(), is_charged) == Flow::Continue {
             out.outbox().resume(conn);
         }
     }
@@ -113,6 +118,7 @@ impl Relay {
         text: &[u8],
         sliced: Option<SlicedParse>,
         principal: Option<&Principal>,
+        is_charged: bool,
     ) -> Flow {
         let parsed = match &sliced {
             Some(sliced) => self.parser.finish(text, sliced),
@@ -136,12 +142,15 @@ impl Relay {
                 refuse(&mut self.reader, out.outbox(), conn, Code::NotGranted, &error);
             }
             Ok(event) => {
-                if let Some(at) = principal.and_then(|principal| principal.rate.as_ref()?.charge(out.out().now())) {
+                if let Some(principal) = principal
+                    && !is_charged
+                    && let Some(at) = principal.usage.charge(text.len(), out.out().now())
+                {
                     return self.throttle(out.outbox(), conn, text, at);
                 }
                 let claim = self.parties.publish(conn, &event);
                 let bytes = event.raw().len();
-                self.ingest.push_websocket_event(&self.shared, event, claim);
+                self.ingest.push_websocket_event(&self.shared, event, claim, principal);
                 // Check the backpressure before `end_excess_claims` can send the event.
                 self.report_backlog(out.outbox());
                 let room = self.websocket_capacity(out);
@@ -273,10 +282,16 @@ impl Relay {
     #[cold]
     fn throttle(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
         if self.parties.get(conn).is_some() {
-            // It has been checked and charged, so it needs no principal any more.
+            let principal = self.principals.get(conn).cloned();
             self.throttled.insert(
                 conn,
-                DeferredMessage { conn, text: text.to_vec(), parse: SlicedParse::default(), principal: None },
+                DeferredMessage {
+                    conn,
+                    text: text.to_vec(),
+                    parse: SlicedParse::default(),
+                    principal,
+                    is_charged: true,
+                },
             );
             out.arm(conn, until);
         } else {

@@ -78,22 +78,22 @@ impl RoundVisitor<'_, '_> {
         }
         if self.round.is_start || notices == GapNotices::None {
             self.round.excused = horizon.forgotten.max(horizon.unattributed);
-            self.round.checked = horizon.removed;
+            self.round.checked = horizon.version();
             return Ok(());
         }
         if let Some(arrival) = check.unknown_loss()?.filter(|arrival| *arrival > self.round.excused) {
             self.report(None, arrival);
         }
-        if role == StoreRole::Archive && horizon.removed > self.round.checked.max(self.round.after) {
+        if role == StoreRole::Archive && horizon.version() > self.round.checked && horizon.known() > self.round.after {
             if notices == GapNotices::BySession {
                 self.report_each_session(&check, horizon.removed)?;
             } else {
                 check.known_losses(&mut |_, facts| {
                     self.report(None, facts.marks.evicted_arrival());
-                    self.round.reported < horizon.removed
+                    self.round.reported < horizon.known()
                 })?;
             }
-            self.round.checked = horizon.removed;
+            self.round.checked = horizon.version();
         }
         Ok(())
     }

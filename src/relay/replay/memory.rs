@@ -40,7 +40,11 @@ pub(super) fn facts_of(directory: &Directory, kept: &Kept<'_>) -> SessionFacts {
 impl EventStore for MemoryStore<'_> {
     fn horizon(&self) -> LossHorizon {
         let directory = self.directory;
-        LossHorizon { removed: directory.newest_arrival(), forgotten: directory.forgotten_arrival(), unattributed: 0 }
+        LossHorizon {
+            removed: directory.newest_arrival(),
+            forgotten: directory.forgotten_arrival(),
+            ..LossHorizon::default()
+        }
     }
 
     fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {

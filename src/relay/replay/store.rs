@@ -89,12 +89,28 @@ pub(crate) struct SessionFacts {
 /// Upper bounds on the arrival numbers of the events that a store has lost. Each is 0 if there is no such event.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LossHorizon {
-    /// For the losses that [`EventStore::losses`] reports.
+    /// For the losses that [`EventStore::losses`] reports, apart from `thinned`.
     pub(crate) removed: u64,
+    /// For the losses that [`EventStore::losses`] reports and that spared older events of other sessions.
+    pub(crate) thinned: u64,
+    /// Rises with each of those losses, which need not raise `thinned`.
+    pub(crate) thinnings: u64,
     /// For sessions that were erased or whose tombstone was dropped.
     pub(crate) forgotten: u64,
     /// For losses that may have hit any session, as when a backup was restored.
     pub(crate) unattributed: u64,
+}
+
+impl LossHorizon {
+    /// Returns the bound for all losses that [`EventStore::losses`] reports.
+    pub(super) fn known(&self) -> u64 {
+        self.removed.max(self.thinned)
+    }
+
+    /// Returns a number that rises whenever there are more of those losses.
+    pub(super) fn version(&self) -> u64 {
+        self.removed + self.thinnings
+    }
 }
 
 /// What a read needs of a session.

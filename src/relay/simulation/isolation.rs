@@ -31,7 +31,7 @@ fn principal(name: &str, filters: &[&str]) -> Arc<Principal> {
         tenants: TenantGrant::NONE,
         activity,
         account: None,
-        rate: None,
+        usage: Arc::default(),
     })
 }
 

@@ -29,13 +29,13 @@ impl ChunkEntry {
 }
 
 #[derive(Debug)]
-pub(super) struct NewestChunk {
+pub(super) struct ArrivalChunk {
     after: u64,
     digest: EventDigest,
     entries: Vec<ChunkEntry>,
 }
 
-impl NewestChunk {
+impl ArrivalChunk {
     pub(super) fn new(after: u64) -> Self {
         Self { after, digest: EventDigest::EMPTY, entries: Vec::new() }
     }
@@ -55,19 +55,21 @@ impl NewestChunk {
 
 /// Receives entries, and the arrival number up to which they are complete. Returns whether to continue.
 type ChunkVisitor<'a> = dyn FnMut(&[ChunkEntry], u64) -> rusqlite::Result<bool> + 'a;
+/// Returns whether an entry stays in the index.
+type EntryFilter<'a> = dyn FnMut(&HistoryDatabase, &ChunkEntry) -> rusqlite::Result<bool> + 'a;
 
 impl HistoryDatabase {
     /// Loads the newest chunk, which must reach `indexed_until`.
     pub(super) fn load_chunk(&mut self, indexed_until: u64) -> rusqlite::Result<()> {
         let select = "SELECT follows, digest FROM chunk ORDER BY follows DESC LIMIT 1";
         let newest = self.connection.query_row(select, [], |row| Ok((unsigned(row, 0)?, blob(row, 1).to_vec())));
-        self.chunk = NewestChunk::new(indexed_until);
+        self.chunk = ArrivalChunk::new(indexed_until);
         if let Some((after, digest)) = newest.optional()?
             && let Some(digest) = EventDigest::unpack(&digest, after)
             && digest.last_arrival() >= indexed_until
             && let Some(entries) = self.chunk_entries(after)?
         {
-            self.chunk = NewestChunk { after, digest, entries };
+            self.chunk = ArrivalChunk { after, digest, entries };
         }
         Ok(())
     }
@@ -76,13 +78,16 @@ impl HistoryDatabase {
     pub(super) fn rotate_chunk(&mut self) -> rusqlite::Result<()> {
         if self.chunk.entries.len() >= CHUNK_EVENTS {
             self.save_chunk()?;
-            self.chunk = NewestChunk::new(self.chunk.end());
+            self.chunk = ArrivalChunk::new(self.chunk.end());
         }
         Ok(())
     }
 
     pub(super) fn save_chunk(&self) -> rusqlite::Result<()> {
-        let NewestChunk { after, digest, entries } = &self.chunk;
+        self.put_chunk(&self.chunk)
+    }
+
+    fn put_chunk(&self, ArrivalChunk { after, digest, entries }: &ArrivalChunk) -> rusqlite::Result<()> {
         let (mut writer, mut previous) = (BlobWriter::default(), ChunkEntry::missing(*after));
         for entry in entries {
             writer.number(entry.arrival - previous.arrival);
@@ -95,6 +100,61 @@ impl HistoryDatabase {
             ("REPLACE INTO chunk_content VALUES (?1, ?2)", writer.finish(*after)),
         ] {
             self.connection.prepare_cached(replace)?.execute(params![after.cast_signed(), blob])?;
+        }
+        Ok(())
+    }
+
+    /// Removes the entries in `[first, last]` that `keep` rejects, and joins the chunks that then fit in one. Each
+    /// chunk keeps its bounds, so that the next one still follows it.
+    pub(super) fn retain_in_chunks(
+        &mut self,
+        first: u64,
+        last: u64,
+        keep: &mut EntryFilter<'_>,
+    ) -> rusqlite::Result<()> {
+        let mut retained = |database: &Self, chunk: &ArrivalChunk| {
+            let mut entries = Vec::new();
+            for entry in &chunk.entries {
+                if !(first..=last).contains(&entry.arrival) || keep(database, entry)? {
+                    entries.push(*entry);
+                }
+            }
+            let digest = chunk.digest.recounted(entries.iter().map(|entry| entry.label));
+            Ok::<_, rusqlite::Error>(ArrivalChunk { after: chunk.after, digest, entries })
+        };
+        // This begins one chunk early, which can take what remains of the next.
+        let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 AND follows >= coalesce((SELECT follows \
+                      FROM chunk WHERE follows < ?1 ORDER BY follows DESC LIMIT 1 OFFSET 1), 0) ORDER BY follows";
+        let stored: Vec<_> = self
+            .connection
+            .prepare_cached(select)?
+            .query_map([first, last.min(self.chunk.after)].map(clamped), |row| {
+                let after = unsigned(row, 0)?;
+                Ok(EventDigest::unpack(blob(row, 1), after).map(|digest| (after, digest)))
+            })?
+            .collect::<Result<_, _>>()?;
+        let mut previous: Option<ArrivalChunk> = None;
+        // A scan reads the segments instead of a damaged chunk.
+        for (after, digest) in stored.into_iter().flatten() {
+            let Some(entries) = self.chunk_entries(after)? else { continue };
+            let mut chunk = retained(self, &ArrivalChunk { after, digest, entries })?;
+            let fits = |other: &mut ArrivalChunk| {
+                other.end() == after && other.entries.len() + chunk.entries.len() <= CHUNK_EVENTS
+            };
+            if let Some(mut joined) = previous.take_if(fits) {
+                for delete in ["DELETE FROM chunk WHERE follows = ?1", "DELETE FROM chunk_content WHERE follows = ?1"] {
+                    self.connection.prepare_cached(delete)?.execute([after.cast_signed()])?;
+                }
+                joined.entries.append(&mut chunk.entries);
+                joined.digest.cover(&chunk.digest);
+                chunk = joined;
+            }
+            self.put_chunk(&chunk)?;
+            previous = Some(chunk);
+        }
+        if self.chunk.after < last {
+            self.chunk = retained(self, &self.chunk)?;
+            self.save_chunk()?;
         }
         Ok(())
     }

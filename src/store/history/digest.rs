@@ -62,6 +62,13 @@ impl EventDigest {
         other.counts.iter().for_each(|(label, _)| *self.count_of(*label) = 1);
     }
 
+    /// Returns a digest with the same bounds that counts only the given labels.
+    pub(super) fn recounted(&self, labels: impl Iterator<Item = LabelId>) -> Self {
+        let mut digest = Self { counts: Vec::new(), ..*self };
+        labels.for_each(|label| *digest.count_of(label) += 1);
+        digest
+    }
+
     fn widen(&mut self, arrivals: (u64, u64), times: (i64, i64)) {
         self.arrivals = (self.arrivals.0.min(arrivals.0), self.arrivals.1.max(arrivals.1));
         self.times = (self.times.0.min(times.0), self.times.1.max(times.1));

@@ -163,7 +163,7 @@ impl HistoryDatabase {
         let mut amount = RemovedAmount::default();
         erasure.searched = self.segments.keys().find(|first| **first > next).map_or(u64::MAX, |first| first - 1);
         if let Some((first, _)) = self.segments.range(..=next).next_back() {
-            for (arrival, _) in self.step_of_rows(*first, next.cast_signed())? {
+            for (arrival, _) in self.step_of_rows(&format!("event_{first}"), next.cast_signed())? {
                 erasure.searched = arrival.cast_unsigned();
                 amount = amount + self.overwrite(erasure.session, erasure.searched, None)?;
             }

@@ -73,6 +73,7 @@ impl FuzzedHistory {
                 let event = IncomingEvent {
                     session,
                     agent: 1,
+                    principal: session.len() as u64 % 3,
                     position,
                     identity,
                     time_ms: seq,

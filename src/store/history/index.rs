@@ -119,6 +119,7 @@ impl HistoryDatabase {
             return self.enqueue(session, arrival);
         }
         let mut session = StoredSession::new(arrival, event.session.into(), event.agent);
+        session.principal = event.principal;
         self.create_session(&mut session)?;
         self.new_sessions += 1;
         self.enqueue(session, arrival)

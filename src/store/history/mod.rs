@@ -1,8 +1,9 @@
 //! `history.db`: the activity relay's stored events (`docs/history.md`).
 //!
-//! Events are appended in order of arrival to *segments*, which are tables that expire whole. Three indexes lead to
-//! them: by session and position (`blocks.rs`), by arrival (`chunks.rs`) and by a session's last event
-//! (`by_recency.rs`). Each groups its entries under digests, by which a query skips what it does not want.
+//! Events are appended in order of arrival to *segments*, which are tables that expire whole or are replaced by a
+//! thinner copy (`thinning.rs`). Three indexes lead to them: by session and position (`blocks.rs`), by arrival
+//! (`chunks.rs`) and by a session's last event (`by_recency.rs`). Each groups its entries under digests, by which a
+//! query skips what it does not want.
 //!
 //! Updating the indexes with every commit would rewrite one page per session, so the newest entries wait in memory and
 //! are written in bulk (`index.rs`). Reads merge both parts, and startup rebuilds the part in memory from the newest
@@ -35,10 +36,12 @@ mod schema;
 mod scrub;
 mod segments;
 mod sessions;
+mod shares;
 mod space;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod thinning;
 mod upkeep;
 
 use std::cell::{Cell, RefCell};
@@ -56,7 +59,7 @@ pub(crate) use by_arrival::ScannedEvent;
 pub(crate) use by_position::ScannedPlace;
 pub(crate) use by_recency::OldestSearch;
 pub(crate) use checksum::StoredText;
-use chunks::NewestChunk;
+use chunks::ArrivalChunk;
 use digest::EventDigest;
 use index::UnindexedSession;
 use labels::LabelTable;
@@ -71,6 +74,7 @@ pub(crate) use rows::{
 pub(super) use schema::NEWEST_SCHEMA;
 use scrub::ScrubStage;
 use segments::SegmentTable;
+use thinning::{ThinnedRange, ThinningStage};
 
 /// The database's name in the data directory.
 pub(crate) const HISTORY_FILE: &str = "history.db";
@@ -115,7 +119,7 @@ pub(crate) struct HistoryDatabase {
     /// The memory of `unindexed`, without the waiting entries.
     open_bytes: usize,
     labels: LabelTable,
-    chunk: NewestChunk,
+    chunk: ArrivalChunk,
     /// What the next commit must add to each zone.
     unsaved_zones: BTreeMap<u64, EventDigest>,
     /// The arrival number that an unfinished migration has reached.
@@ -123,6 +127,11 @@ pub(crate) struct HistoryDatabase {
     tombstone_bytes: u64,
     /// What has been removed and not reported yet, by [`RemovalCause`].
     removals: [RemovedAmount; 3],
+    thinning: Option<ThinningStage>,
+    thinned: ThinnedRange,
+    /// Whether the table `share` has changed since [`HistoryDatabase::take_shares`].
+    has_new_shares: bool,
+    last_heaviest: Option<u64>,
     cache: RefCell<RowCache>,
     /// A cache of session names by id. `None` stands for an erased session.
     names: RefCell<HashMap<u64, Option<Arc<str>>>>,
@@ -207,11 +216,15 @@ impl HistoryDatabase {
             open_bytes: 0,
             checked_size: 0,
             labels: LabelTable::default(),
-            chunk: NewestChunk::new(0),
+            chunk: ArrivalChunk::new(0),
             unsaved_zones: BTreeMap::new(),
             migrated_until: None,
             tombstone_bytes: 0,
             removals: Default::default(),
+            thinning: None,
+            thinned: ThinnedRange::default(),
+            has_new_shares: true,
+            last_heaviest: None,
             cache: RefCell::default(),
             has_remains_in_log: true,
             needs_scrub: false,
@@ -270,6 +283,7 @@ impl HistoryDatabase {
         self.labels = LabelTable::load(&self.connection)?;
         self.load_segments()?;
         self.load_scrub()?;
+        self.load_thinning()?;
         self.load_chunk(indexed_until.min(self.last_stored))?;
         self.migrated_until = self.connection.table_exists(None, "place")?.then_some(indexed_until);
         if self.migrated_until.is_some() {

@@ -15,28 +15,39 @@ impl HistoryDatabase {
         self.segments.iter().filter(|(_, segment)| segment.removal_cause.is_none())
     }
 
-    /// Returns the age of the oldest retained segment.
+    /// Returns the age of the oldest segment from which on no session has lost an event.
     pub(crate) fn span_ms(&self, now_ms: u64) -> u64 {
-        self.retained_segments().next().map_or(0, |(_, oldest)| oldest.age_ms(now_ms))
+        self.retained_segments()
+            .find(|(first, _)| **first > self.thinned.until)
+            .map_or(0, |(_, oldest)| oldest.age_ms(now_ms))
     }
 
     /// Expires the segments that are too old.
     pub(crate) fn expire_by_age(&mut self, now_ms: u64) -> HistoryResult<()> {
         self.refresh()?;
         self.correct_segment_times(now_ms)?;
-        let is_old = |segment: &SegmentTable| segment.age_ms(now_ms) >= self.limits.age_ms();
+        let limits = self.limits;
+        let is_old = |segment: &SegmentTable| segment.age_ms(now_ms) >= limits.age_ms();
+        if self.retained_segments().next().is_some_and(|(_, oldest)| is_old(oldest)) {
+            while self.thin_some()? {}
+        }
         match self.retained_segments().take_while(|(_, segment)| is_old(segment)).last() {
             Some((&last, _)) => self.expire_until(last, RemovalCause::Age),
             None => Ok(()),
         }
     }
 
-    /// Expires the oldest segment if the database is too large. Returns whether it did.
+    /// Expires the oldest segment, or the heaviest principals' oldest events, if the database is too large. Returns
+    /// whether it did.
     pub(super) fn expire_by_size(&mut self) -> HistoryResult<bool> {
         // The newest segment stays even if it does not fit, because it holds the events that were just accepted.
-        let oldest = self.segments.keys().next().copied().filter(|_| self.segments.len() > 1);
-        match oldest {
-            Some(oldest) if self.size()?.1 > self.limits.used_bytes() => {
+        let mut segments = self.segments.keys().copied();
+        match segments.next().zip(segments.next_back()) {
+            Some((oldest, newest)) if self.size()?.1 > self.limits.used_bytes() => {
+                if self.has_principals()? {
+                    return self.remove_heaviest(oldest, newest);
+                }
+                self.last_heaviest = None;
                 self.expire_until(oldest, RemovalCause::Size).map(|()| true)
             }
             _ => Ok(false),
@@ -44,12 +55,12 @@ impl HistoryDatabase {
     }
 
     /// Returns the highest arrival number that the segment `first` can have.
-    fn segment_end(&self, first: u64) -> u64 {
+    pub(super) fn segment_end(&self, first: u64) -> u64 {
         self.segments.range(first + 1..).next().map_or(self.bounds.last, |(next, _)| next - 1)
     }
 
     /// Expires the segments up to the one that begins at `last`.
-    fn expire_until(&mut self, last: u64, cause: RemovalCause) -> HistoryResult<()> {
+    pub(super) fn expire_until(&mut self, last: u64, cause: RemovalCause) -> HistoryResult<()> {
         self.cache.get_mut().clear();
         self.has_remains = true;
         self.remove(|database| {
@@ -82,7 +93,7 @@ impl HistoryDatabase {
             return self.index_some();
         }
         let amount = self.remove(|database| {
-            let rows = database.step_of_rows(first, i64::MIN)?;
+            let rows = database.step_of_rows(&format!("event_{first}"), i64::MIN)?;
             match rows.last() {
                 Some((last, _)) => {
                     let delete = format!("DELETE FROM event_{first} WHERE arrival <= ?1");
@@ -99,11 +110,13 @@ impl HistoryDatabase {
     /// Drops an empty segment, and the index rows that concern only events up to `end`.
     fn drop_segment(&mut self, first: u64, end: u64) -> rusqlite::Result<()> {
         self.segments.remove(&first);
+        self.has_new_shares = true;
         self.delete_chunks(end)?;
         self.forget_erasures()?;
         self.connection.execute_batch(&format!(
             "DROP TABLE event_{first};
              DELETE FROM segment WHERE first_arrival = {first};
+             DELETE FROM share WHERE segment = {first};
              DELETE FROM zone WHERE number < {end} / {ZONE_ARRIVALS};"
         ))
     }

@@ -132,6 +132,8 @@ pub(crate) struct IncomingEvent<'a> {
     pub(crate) session: &'a str,
     /// The hash of the event's agent, or 0. It is kept if the event begins its session.
     pub(crate) agent: u64,
+    /// The key of the scoped principal that published the event, or 0. It is kept if the event begins its session.
+    pub(crate) principal: u64,
     pub(crate) position: Option<Placement>,
     /// A hash of `source` and `id`.
     pub(crate) identity: i64,
@@ -185,6 +187,8 @@ pub(crate) struct StoredSession {
     pub(crate) name: Arc<str>,
     /// The hash of the agent that began the session, or 0.
     pub(crate) agent: u64,
+    /// The key of the scoped principal that began the session, or 0.
+    pub(super) principal: u64,
     pub(super) digest: EventDigest,
     /// The lowest and the highest position ever stored, or [`NO_PLACEMENT`].
     pub(crate) lowest: Placement,
@@ -217,6 +221,7 @@ impl StoredSession {
             id,
             name,
             agent,
+            principal: 0,
             digest: EventDigest::EMPTY,
             lowest: NO_PLACEMENT,
             highest: NO_PLACEMENT,
@@ -236,7 +241,8 @@ impl StoredSession {
             removed: row.get::<_, Option<i64>>(9)?.zip(row.get(10)?).zip(row.get(11)?),
             is_disordered: row.get(12)?,
             digest: EventDigest::unpack(blob(row, 13), id).unwrap_or_else(|| EventDigest::unknown(arrivals)),
-            ..Self::new(id, row.get(14)?, unsigned(row, 1)?)
+            principal: unsigned(row, 14)?,
+            ..Self::new(id, row.get(15)?, unsigned(row, 1)?)
         };
         Ok(Self { counted_bytes: session.tombstone_bytes(), ..session })
     }

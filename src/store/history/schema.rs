@@ -13,7 +13,8 @@ pub(super) const PAGE_BYTES: u64 = 8192;
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never change a released migration. Add another.
-const MIGRATIONS: &[&str] = &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0", INDEXES];
+const MIGRATIONS: &[&str] =
+    &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0", INDEXES, SHARES];
 pub(in crate::store) const NEWEST_SCHEMA: usize = MIGRATIONS.len();
 
 const TABLES: &str = "
@@ -120,6 +121,20 @@ const INDEXES: &str = "
         searched INTEGER NOT NULL,
         last_arrival INTEGER NOT NULL
     ) STRICT;
+";
+
+/// A principal is stored as a hash of its name, or as 0 for a client without a scoped token.
+const SHARES: &str = "
+    ALTER TABLE session ADD COLUMN principal INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE segment ADD COLUMN is_measured INTEGER NOT NULL DEFAULT 0;
+    CREATE INDEX session_by_principal ON session (principal) WHERE principal != 0;
+    CREATE TABLE share (
+        segment INTEGER NOT NULL,
+        principal INTEGER NOT NULL,
+        bytes INTEGER NOT NULL,
+        PRIMARY KEY (segment, principal)
+    ) STRICT, WITHOUT ROWID;
+    CREATE TABLE thinning (principal INTEGER PRIMARY KEY, segment INTEGER NOT NULL) STRICT;
 ";
 
 /// The columns of a segment's table, which is named `event_` and its first arrival number. A segment of schema 2

@@ -38,7 +38,7 @@ pub(super) struct SegmentTable {
 
 impl SegmentTable {
     fn new(first: u64, opened_ms: u64, closes_ms: u64, has_labels: bool) -> Self {
-        let added = if has_labels { "label, outline" } else { "0, 0" };
+        let added = added_columns(has_labels);
         let select = format!("SELECT {}, {}, {added} FROM event_{first}", EventPlace::COLUMNS, SegmentRow::COLUMNS);
         Self {
             opened_ms,
@@ -54,6 +54,16 @@ impl SegmentTable {
         }
     }
 
+    pub(super) fn added_columns(&self) -> &'static str {
+        added_columns(self.has_labels)
+    }
+
+    /// Returns whether this segment may take the events of the next one, without either expiring much later or earlier.
+    pub(super) fn can_absorb(&self, next: &Self, limits: RetentionLimits) -> bool {
+        let is_close = next.closes_ms.checked_sub(self.opened_ms).is_some_and(|span| span <= limits.segment_ms());
+        self.has_labels && self.removal_cause.is_none() && is_close
+    }
+
     fn is_in_future(&self, now_ms: u64, limits: RetentionLimits) -> bool {
         self.opened_ms.saturating_sub(now_ms) > limits.segment_ms()
     }
@@ -62,6 +72,11 @@ impl SegmentTable {
     pub(super) fn age_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.closes_ms).max(self.doubted_ms)
     }
+}
+
+/// Returns what to select for the columns that a segment of schema 2 lacks.
+fn added_columns(has_labels: bool) -> &'static str {
+    if has_labels { "label, outline" } else { "0, 0" }
 }
 
 impl HistoryDatabase {
@@ -118,6 +133,27 @@ impl HistoryDatabase {
         self.connection.execute(update, [*first, newest.closes_ms].map(u64::cast_signed)).map(drop)
     }
 
+    /// Forgets a segment whose table is gone. The segment `merged_into` has taken the events that remain.
+    pub(super) fn remove_segment(&mut self, first: u64, merged_into: Option<u64>) -> rusqlite::Result<()> {
+        let removed = self.segments.remove(&first);
+        if let Some((removed, target)) = removed.zip(merged_into)
+            && let Some(segment) = self.segments.get_mut(&target)
+        {
+            segment.closes_ms = segment.closes_ms.max(removed.closes_ms);
+            let update = "UPDATE segment SET closes_ms = ?2 WHERE first_arrival = ?1";
+            self.connection.execute(update, [target, segment.closes_ms].map(u64::cast_signed))?;
+        }
+        self.connection.execute("DELETE FROM segment WHERE first_arrival = ?1", [first.cast_signed()]).map(drop)
+    }
+
+    /// Records that a segment's table has been replaced by a copy, which has all columns.
+    pub(super) fn on_segment_copied(&mut self, first: u64) {
+        if let Some(segment) = self.segments.get_mut(&first) {
+            let copy = SegmentTable::new(first, segment.opened_ms, segment.closes_ms, true);
+            *segment = SegmentTable { doubted_ms: segment.doubted_ms, ..copy };
+        }
+    }
+
     /// Returns whether the newest segment would stay open for too long, because the age limit has been lowered.
     fn closes_too_late(&self, now_ms: u64) -> bool {
         self.segments.last_key_value().is_some_and(|(_, newest)| {
@@ -157,12 +193,11 @@ impl HistoryDatabase {
         })
     }
 
-    /// Returns one step's worth of a segment's arrival numbers from `start` on, each with what removing its row
+    /// Returns one step's worth of a table's arrival numbers from `start` on, each with what removing its row
     /// removes.
-    pub(super) fn step_of_rows(&self, first: u64, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
-        let select = format!(
-            "SELECT arrival, length(json), text_sum IS ?2 FROM event_{first} WHERE arrival >= ?1 ORDER BY arrival"
-        );
+    pub(super) fn step_of_rows(&self, table: &str, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
+        let select =
+            format!("SELECT arrival, length(json), text_sum IS ?2 FROM {table} WHERE arrival >= ?1 ORDER BY arrival");
         let mut statement = self.connection.prepare_cached(&select)?;
         let mut rows = statement.query(params![start, ERASED_SUM])?;
         let (mut found, mut total) = (Vec::new(), 0);

@@ -120,9 +120,10 @@ impl HistoryDatabase {
             seq,
             unsequenced,
             is_disordered,
-            digest
+            digest,
+            session.principal.cast_signed()
         ];
-        let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14)";
+        let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
         self.connection.prepare_cached(replace)?.execute(values)?;
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
         session.counted_bytes = session.tombstone_bytes();

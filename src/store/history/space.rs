@@ -32,7 +32,7 @@ impl HistoryDatabase {
     pub(crate) fn make_room(&mut self, bytes: u64) -> HistoryResult<()> {
         while !self.has_room(bytes) {
             self.empty_log()?;
-            if !self.has_room(bytes) && !self.vacuum(0)? && !self.delete_expired()? {
+            if !self.has_room(bytes) && !self.vacuum(0)? && !self.delete_expired()? && !self.thin_some()? {
                 return Err(HistoryError::new("the disk is nearly full"));
             }
         }

@@ -24,16 +24,21 @@ fn subtract(session: &mut StoredSession, place: &EventPlace) {
 }
 
 impl HistoryDatabase {
-    /// Returns up to `count` of a session's blocks with an expired entry, and the first arrival number of the others.
-    fn expired_blocks(&self, session: &StoredSession, count: usize) -> rusqlite::Result<(Vec<IndexBlock>, u64)> {
+    /// Returns up to `count` of a session's blocks with an entry up to `until`, and the others' first arrival number.
+    fn expired_blocks(
+        &self,
+        session: &StoredSession,
+        until: u64,
+        count: usize,
+    ) -> rusqlite::Result<(Vec<IndexBlock>, u64)> {
         let (mut expired, mut first) = (Vec::new(), EventDigest::NO_ARRIVAL);
         self.blocks(session.id, PlaceOrder::After(None), &mut |block| {
-            if block.digest.first_arrival() <= self.bounds.removed && expired.len() < count {
+            if block.digest.first_arrival() <= until && expired.len() < count {
                 expired.push(block);
                 return Ok(true);
             }
             first = first.min(block.digest.first_arrival());
-            Ok(session.is_disordered && first > self.bounds.removed)
+            Ok(session.is_disordered && first > until)
         })?;
         Ok((expired, first))
     }
@@ -44,7 +49,7 @@ impl HistoryDatabase {
         if session.digest.first_arrival() > removed {
             return Ok(session);
         }
-        let (blocks, mut first) = self.expired_blocks(&session, usize::MAX)?;
+        let (blocks, mut first) = self.expired_blocks(&session, removed, usize::MAX)?;
         let mut correct = |session: &mut StoredSession, places: &[EventPlace]| {
             for place in places {
                 if place.arrival <= removed {
@@ -122,7 +127,10 @@ impl HistoryDatabase {
         // A damaged, negative number does not show that anything has expired.
         let select = select_sessions!("first_arrival BETWEEN 0 AND ?1 ORDER BY first_arrival LIMIT 1");
         let until = self.bounds.removed.saturating_sub(lag).cast_signed();
-        self.change_sessions(|database| database.first_session(select, [until]), Self::sweep_session)
+        self.change_sessions(
+            |database| database.first_session(select, [until]),
+            |database, session| database.sweep_session(session, database.bounds.removed),
+        )
     }
 
     /// Deletes some of the oldest tombstones if they exceed their limit. Returns whether it did.
@@ -135,7 +143,7 @@ impl HistoryDatabase {
         self.change_sessions(oldest, |database, session| database.forget_session(&session).map(|()| 1))
     }
 
-    fn first_session(&self, select: &str, values: impl Params) -> rusqlite::Result<Option<StoredSession>> {
+    pub(super) fn first_session(&self, select: &str, values: impl Params) -> rusqlite::Result<Option<StoredSession>> {
         self.connection.prepare_cached(select)?.query_row(values, StoredSession::of_row).optional()
     }
 
@@ -164,11 +172,12 @@ impl HistoryDatabase {
         })
     }
 
-    fn sweep_session(&mut self, mut session: StoredSession) -> rusqlite::Result<usize> {
-        let (blocks, mut first) = self.expired_blocks(&session, STEP_ROWS)?;
+    /// Deletes some of a session's entries up to `until`. Returns the rows that it wrote.
+    pub(super) fn sweep_session(&mut self, mut session: StoredSession, until: u64) -> rusqlite::Result<usize> {
+        let (blocks, mut first) = self.expired_blocks(&session, until, STEP_ROWS)?;
         for block in &blocks {
             let mut places = self.take_block(session.id, block)?;
-            for place in places.extract_if(.., |place| place.arrival <= self.bounds.removed) {
+            for place in places.extract_if(.., |place| place.arrival <= until) {
                 subtract(&mut session, &place);
                 self.labels.on_removed(place.label);
             }

@@ -38,7 +38,7 @@ impl HistoryDatabase {
         if self.is_erasing() {
             // An expired segment may hold events of an erased session, and the labels must be released before a scrub.
             // Overwriting comes first, because a full history under load nearly always has an expired segment.
-            if self.scrub.is_some() || !(self.overwrite_some()? || self.delete_expired()?) {
+            if self.scrub.is_some() || !(self.thin_some()? || self.overwrite_some()? || self.delete_expired()?) {
                 self.remove(Self::scrub_some)?;
                 self.finished_scrubs += u64::from(self.scrub.is_none());
             }
@@ -50,7 +50,12 @@ impl HistoryDatabase {
     /// Takes one step towards the limits. Returns whether there was any work.
     pub(super) fn free_some(&mut self) -> HistoryResult<bool> {
         let lag = INDEX_LAG.min((self.bounds.last - self.bounds.removed) / 8);
-        Ok(self.delete_expired()? || self.sweep(lag)? || self.drop_tombstones()? || self.expire_by_size()?)
+        Ok(self.thin_some()?
+            || self.delete_expired()?
+            || self.sweep(lag)?
+            || self.drop_tombstones()?
+            || self.measure_some()?
+            || self.expire_by_size()?)
     }
 
     /// Does one step of the work that can wait until no events arrive. Returns whether there was any.

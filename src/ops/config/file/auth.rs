@@ -2,15 +2,16 @@
 
 mod jwt;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use crate::base::text;
 use crate::ops::auth::{Token, hash};
+use crate::ops::config::setting::value::{parse_bytes, parse_integer};
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
-use crate::ops::scoped::{AuthSettings, NamedToken};
+use crate::ops::scoped::{AuthSettings, NamedToken, PublishRates};
 use crate::wire::json;
 
 /// Large enough for a bundle of all public CAs.
@@ -30,12 +31,13 @@ pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Op
     let file = DeTable::parse(text).map_err(|error| ConfigError::new(error.message()))?;
     let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
     let reader = AuthReader { settings, path, text };
-    let table = reader.table(auth, "[auth]", &["token", "jwt"])?;
+    let table = reader.table(auth, "[auth]", &["token", "jwt", "limit"])?;
     let tokens = reader
         .list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
     Ok(Some(AuthSettings {
         tokens: tokens.iter().map(|token| reader.token(token)).collect::<Result<_, _>>()?,
         issuers: table.get("jwt").map(|jwt| reader.issuers(jwt)).transpose()?.unwrap_or_default(),
+        rates: reader.rates(table.get("limit"))?,
     }))
 }
 
@@ -60,6 +62,28 @@ impl AuthReader<'_> {
             }
         };
         Ok(NamedToken { name, hash: hash(token.as_bytes()), grants })
+    }
+
+    /// Reads the `[[auth.limit]]` entries.
+    fn rates(&self, node: Option<&TomlNode<'_>>) -> Result<BTreeMap<String, PublishRates>, ConfigError> {
+        let mut rates = BTreeMap::new();
+        for entry in self.list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")? {
+            let table = self.table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate"])?;
+            let rate = |key: &str, unit: &str, parse: fn(&str) -> Option<usize>, max: usize| {
+                let read = |node: &TomlNode<'_>| {
+                    let text = node.get_ref().as_str().map_or_else(|| to_json(node.get_ref()), str::to_owned);
+                    let problem = || self.error(node, &format!("{key} must be from 1 to {max} {unit} per second"));
+                    parse(&text).filter(|rate| (1..=max).contains(rate)).ok_or_else(problem)
+                };
+                table.get(key).map(read).transpose()
+            };
+            let events = rate("rate", "events", parse_integer, PublishRates::EVENTS_MAX)?;
+            let bytes = rate("byte-rate", "bytes", parse_bytes, PublishRates::BYTES_MAX)?;
+            if rates.insert(self.string(entry, "principal")?, PublishRates { events, bytes }).is_some() {
+                return Err(self.error(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
+            }
+        }
+        Ok(rates)
     }
 
     fn table<'n, 't>(&self, node: &'n TomlNode<'t>, name: &str, keys: &[&str]) -> Result<&'n DeTable<'t>, ConfigError> {

@@ -12,13 +12,13 @@ pub(in crate::ops::config) fn parse_switch(text: &str) -> Option<bool> {
 }
 
 /// Parses decimal digits and nothing else.
-pub(super) fn parse_integer(text: &str) -> Option<usize> {
+pub(in crate::ops::config) fn parse_integer(text: &str) -> Option<usize> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().ok()).flatten()
 }
 
 /// Parses a size. `kB`, `MB` and so on are decimal. `KiB`, `Ki` and a lone `K` are binary, as in GNU tools.
-pub(super) fn parse_bytes(text: &str) -> Option<usize> {
+pub(in crate::ops::config) fn parse_bytes(text: &str) -> Option<usize> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let (number, unit) = (number.trim_end(), unit.to_ascii_lowercase());
     if matches!(unit.as_str(), "" | "b") {

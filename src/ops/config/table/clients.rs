@@ -3,9 +3,9 @@
 use super::{SettingKind, SettingRow};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::proxies::TrustedProxies;
-use crate::ops::scoped::ClientLimits;
+use crate::ops::scoped::{ClientLimits, PublishRates};
 
-const LIMIT_MAX: usize = 100_000_000;
+const LIMIT_MAX: usize = PublishRates::EVENTS_MAX;
 
 pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     limit(
@@ -13,11 +13,23 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
         "Maximum streams and WebSockets per named token or JWT subject. Further connections get 429",
     ),
     limit("address-connections", "Maximum streams and WebSockets per client IP address. Further connections get 429"),
-    limit(
-        "principal-rate",
-        "Maximum events published per second per named token or JWT subject. Above it, a POST gets 429 and a \
-         WebSocket is throttled",
-    ),
+    SettingRow {
+        reloadable: true,
+        ..limit(
+            "principal-rate",
+            "Maximum events published per second per named token or JWT subject. Above it, a POST gets 429 and a \
+             WebSocket is throttled",
+        )
+    },
+    SettingRow {
+        reloadable: true,
+        kind: SettingKind::Custom("BYTES"),
+        ..limit(
+            "principal-byte-rate",
+            "Maximum bytes published per second per named token or JWT subject. Above it, a POST gets 429 and a \
+             WebSocket is throttled",
+        )
+    },
     SettingRow {
         default: Some("default: none"),
         kind: SettingKind::Custom("NETWORKS"),
@@ -60,10 +72,12 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<ClientL
             "AEP_PROXY_PROTOCOL also needs AEP_TRUSTED_PROXIES: the load balancer's addresses",
         ));
     }
+    let flag = "principal-byte-rate";
+    let byte_rate = settings.given(flag).map(|_| settings.bytes(flag, 1, 1..=PublishRates::BYTES_MAX, ""));
     Ok(ClientLimits {
         principal_connections: limit("principal-connections")?,
         address_connections: limit("address-connections")?,
-        principal_rate: limit("principal-rate")?,
+        principal_rates: PublishRates { events: limit("principal-rate")?, bytes: byte_rate.transpose()? },
         proxies,
     })
 }

@@ -1,0 +1,39 @@
+//! `GET /principals`: the principals that publish or hold the most.
+
+use serde::Serialize;
+
+use super::listing::{limit, refused, text};
+use crate::engine::service::Response;
+use crate::ops::principals::{PrincipalTable, UsageMeasure, UsageReport, top};
+use crate::wire::http1::answer::json_response;
+use crate::wire::url::Target;
+
+pub(super) const PATH: &str = "/principals";
+
+/// The values of `sort`. The first is the default.
+const SORT_KEYS: [(&str, UsageMeasure); 7] = [
+    ("bytes", |report| report.bytes),
+    ("events", |report| report.events),
+    ("rate_limited", |report| report.rate_limited),
+    ("sessions", |report| report.sessions),
+    ("buffer_bytes", |report| report.buffer_bytes),
+    ("history_bytes", |report| report.history_bytes),
+    ("evictions", |report| report.evictions),
+];
+
+#[derive(Serialize)]
+struct PrincipalList<'a> {
+    principals: &'a [UsageReport],
+}
+
+/// Builds the list, or the refusal of an invalid parameter.
+pub(super) fn list(table: &PrincipalTable, target: Target<'_>) -> Result<Response, Response> {
+    let (sort, search, count) = (text(target, "sort")?, text(target, "q")?, limit(target)?);
+    let Some((_, measure)) = SORT_KEYS.iter().find(|(name, _)| sort.as_ref().is_none_or(|sort| sort == name)) else {
+        return Err(refused(format!("sort: must be one of {}", SORT_KEYS.map(|(name, _)| name).join(", "))));
+    };
+    let mut reports = table.reports();
+    reports.retain(|report| search.as_ref().is_none_or(|search| report.principal.contains(search)));
+    let list = PrincipalList { principals: top(&mut reports, *measure, count) };
+    Ok(json_response(200, Vec::new(), simd_json::to_vec(&list).expect("a report has only strings and integers")))
+}

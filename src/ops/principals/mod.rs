@@ -1,0 +1,217 @@
+//! The table of principals, which tells who uses most of the relay (`docs/security.md`, "Shared capacity").
+//!
+//! Authentication adds the principals, the owners of sessions and the history thread record what each one holds, and
+//! the admin API and the metrics read the result. A relay without scoped tokens records nothing.
+//!
+//! The table keeps a principal only while a token, a session, stored events or an unpaid rate refers to it.
+
+mod rate;
+mod usage;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::base::log_throttle::LogThrottle;
+use crate::base::time::Now;
+use crate::ops::scoped::PublishRates;
+use usage::MAIN_NAME;
+pub(crate) use usage::{PrincipalUsage, UsageReport};
+
+/// A principal that holds at most a limit divided by this is not singled out. Otherwise a client with two sessions
+/// would lose one to the abandoned sessions of clients that have one each.
+const HEAVY_SHARE: u64 = 64;
+/// The table is not swept before it has this many principals.
+const SWEEP_MIN: usize = 1024;
+
+/// A limit that the replay buffers of all principals share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BufferLimit {
+    Sessions,
+    Bytes,
+}
+
+/// The principals that hold anything of one limit, by amount and key.
+type UsageRanking = BTreeMap<(u64, u64), Arc<PrincipalUsage>>;
+
+/// The usage of all principals, shared by all threads.
+#[derive(Debug)]
+pub(crate) struct PrincipalTable {
+    is_enabled: AtomicBool,
+    /// Stands for all clients without a scoped token.
+    main: Arc<PrincipalUsage>,
+    registry: Mutex<PrincipalRegistry>,
+    /// Indexed by [`BufferLimit`]. Locked when a session begins, ends or changes its allocation, not for each event.
+    rankings: Mutex<[UsageRanking; 2]>,
+    rate_warnings: Arc<LogThrottle>,
+    /// The cores' clock, as last reported.
+    now: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct PrincipalRegistry {
+    by_name: HashMap<Arc<str>, Arc<PrincipalUsage>>,
+    /// The size of `by_name` at which unused principals are next removed.
+    sweep_at: usize,
+    default_rates: PublishRates,
+    rates: BTreeMap<String, PublishRates>,
+    /// The bytes in the stored history of the principals that have most, by key.
+    history_bytes: HashMap<u64, u64>,
+}
+
+impl PrincipalRegistry {
+    fn rates_of(&self, name: &str) -> PublishRates {
+        let (own, default) = (self.rates.get(name).copied().unwrap_or_default(), self.default_rates);
+        PublishRates { events: own.events.or(default.events), bytes: own.bytes.or(default.bytes) }
+    }
+}
+
+impl Default for PrincipalTable {
+    fn default() -> Self {
+        Self {
+            is_enabled: AtomicBool::new(false),
+            main: Arc::new(PrincipalUsage::new(MAIN_NAME.into(), Arc::default())),
+            registry: Mutex::default(),
+            rankings: Mutex::default(),
+            rate_warnings: Arc::default(),
+            now: AtomicU64::new(0),
+        }
+    }
+}
+
+impl PrincipalTable {
+    /// Makes the owners record their sessions, from their start or their next reload on.
+    pub(crate) fn enable(&self) {
+        self.is_enabled.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn main(&self) -> &Arc<PrincipalUsage> {
+        &self.main
+    }
+
+    pub(crate) fn note_time(&self, now: Now) {
+        self.now.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Returns a principal's usage. It outlives the principal's tokens, so a new token does not reset its rates.
+    pub(crate) fn usage_of(&self, name: &str) -> Arc<PrincipalUsage> {
+        let registry = &mut *lock(&self.registry);
+        if let Some(usage) = registry.by_name.get(name).or((name == MAIN_NAME).then_some(&self.main)) {
+            return Arc::clone(usage);
+        }
+        if registry.by_name.len() >= registry.sweep_at.max(SWEEP_MIN) {
+            let (now, stored) = (Now(self.now.load(Ordering::Relaxed)), &registry.history_bytes);
+            // Unlike `strong_count`, `get_mut` makes the last holder's charges visible.
+            registry.by_name.retain(|_, usage| {
+                Arc::get_mut(usage).is_none_or(|usage| !usage.is_rested(now) || stored.contains_key(&usage.key()))
+            });
+            registry.sweep_at = 2 * registry.by_name.len();
+        }
+        let name = Arc::<str>::from(name);
+        let usage = Arc::new(PrincipalUsage::new(Arc::clone(&name), Arc::clone(&self.rate_warnings)));
+        usage.set_rates(registry.rates_of(&name));
+        registry.by_name.insert(name, Arc::clone(&usage));
+        usage
+    }
+
+    /// Sets the rates of all principals, including those that are connected. `rates` overrides `default_rates`.
+    pub(crate) fn set_rates(&self, default_rates: PublishRates, rates: BTreeMap<String, PublishRates>) {
+        let mut registry = lock(&self.registry);
+        (registry.default_rates, registry.rates) = (default_rates, rates);
+        registry.by_name.values().for_each(|usage| usage.set_rates(registry.rates_of(usage.name())));
+    }
+
+    /// Changes the sessions and the bytes that a principal holds in the replay buffers.
+    pub(crate) fn add_held(&self, usage: &Arc<PrincipalUsage>, sessions: i64, bytes: i64) {
+        let mut rankings = lock(&self.rankings);
+        for ((ranking, held), change) in rankings.iter_mut().zip(&usage.held).zip([sessions, bytes]) {
+            if change != 0 {
+                let before = held.load(Ordering::Relaxed);
+                let after = before.saturating_add_signed(change);
+                held.store(after, Ordering::Relaxed);
+                let entry = ranking.remove(&(before, usage.key())).unwrap_or_else(|| Arc::clone(usage));
+                ranking.extend((after > 0).then_some(((after, usage.key()), entry)));
+            }
+        }
+    }
+
+    /// Returns the principal that must give way at a limit of `capacity`, or `None` if the oldest session must,
+    /// whoever holds it. `writer` is the principal that needs room, with the amount that it needs.
+    pub(crate) fn heaviest(
+        &self,
+        limit: BufferLimit,
+        capacity: usize,
+        writer: Option<(&Arc<PrincipalUsage>, usize)>,
+    ) -> Option<Arc<PrincipalUsage>> {
+        if !self.is_enabled() {
+            return None;
+        }
+        let rankings = lock(&self.rankings);
+        let ranking = &rankings[limit as usize];
+        let (&(mut amount, _), mut heaviest) = ranking.last_key_value()?;
+        let is_shared = ranking.len() > 1 || writer.is_some_and(|(writer, _)| writer.key() != heaviest.key());
+        if let Some((writer, needed)) = writer {
+            let wanted = writer.held[limit as usize].load(Ordering::Relaxed) + needed as u64;
+            if wanted > amount {
+                (amount, heaviest) = (wanted, writer);
+            }
+        }
+        (is_shared && amount > (capacity as u64 / HEAVY_SHARE).max(1)).then(|| Arc::clone(heaviest))
+    }
+
+    /// Replaces the bytes that principals have in the stored history, by key.
+    pub(crate) fn set_history_bytes(&self, history_bytes: HashMap<u64, u64>) {
+        lock(&self.registry).history_bytes = history_bytes;
+    }
+
+    /// Finds a principal by its key. This visits all principals.
+    pub(crate) fn find(&self, key: u64) -> Option<Arc<PrincipalUsage>> {
+        lock(&self.registry).by_name.values().chain([&self.main]).find(|usage| usage.key() == key).cloned()
+    }
+
+    /// Returns the counters of all principals, in no order.
+    pub(crate) fn reports(&self) -> Vec<UsageReport> {
+        let registry = lock(&self.registry);
+        let all = registry.by_name.values().chain(self.is_enabled().then_some(&self.main));
+        all.map(|usage| usage.report(registry.history_bytes.get(&usage.key()).copied().unwrap_or(0))).collect()
+    }
+}
+
+/// Reads one counter of a report.
+pub(crate) type UsageMeasure = fn(&UsageReport) -> u64;
+
+/// Returns the `count` reports with the highest `measure`, highest first.
+pub(crate) fn top(reports: &mut [UsageReport], measure: UsageMeasure, count: usize) -> &[UsageReport] {
+    let order = |one: &UsageReport, other: &UsageReport| {
+        measure(other).cmp(&measure(one)).then_with(|| one.principal.cmp(&other.principal))
+    };
+    let top = if count < reports.len() { reports.select_nth_unstable_by(count, order).0 } else { reports };
+    top.sort_unstable_by(order);
+    top
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_subjects_do_not_grow_the_table_or_displace_those_in_use() {
+        let table = PrincipalTable::default();
+        table.set_rates(PublishRates { events: Some(1), bytes: None }, BTreeMap::new());
+        table.add_held(&table.usage_of("holds"), 1, 1);
+        table.set_history_bytes([(table.usage_of("stored").key(), 1)].into());
+        assert_eq!(table.usage_of("owes").try_charge(9, 0, Now(0)), Ok(()));
+        (0..20 * SWEEP_MIN).for_each(|subject| drop(table.usage_of(&format!("jwt:{subject}"))));
+        let reports = table.reports();
+        assert!(reports.len() <= SWEEP_MIN, "{}", reports.len());
+        assert_eq!(reports.iter().filter(|report| !report.principal.starts_with("jwt:")).count(), 3);
+    }
+}

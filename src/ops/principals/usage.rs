@@ -1,0 +1,147 @@
+//! What one principal has published and holds, and its rate limits.
+
+use std::hash::Hasher;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use serde::Serialize;
+use siphasher::sip::SipHasher13;
+use tracing::warn;
+
+use super::rate::RateLimiter;
+use crate::base::log_throttle::LogThrottle;
+use crate::base::time::{Deadline, Now};
+use crate::ops::scoped::PublishRates;
+
+/// The name under which everything without a scoped token is counted. No scoped principal can have it.
+pub(super) const MAIN_NAME: &str = "AEP_TOKEN";
+/// The oldest tick of a core on which the principal has no session.
+const NO_SESSION: u64 = u64::MAX;
+
+/// The counters and rate limits that all tokens of one principal share.
+#[derive(Debug, Default)]
+pub(crate) struct PrincipalUsage {
+    name: Arc<str>,
+    key: u64,
+    event_rate: RateLimiter,
+    byte_rate: RateLimiter,
+    events: AtomicU64,
+    bytes: AtomicU64,
+    rate_limited: AtomicU64,
+    evictions: AtomicU64,
+    /// Indexed by [`BufferLimit`](super::BufferLimit). Changed only under the lock of the ranking.
+    pub(super) held: [AtomicU64; 2],
+    /// For each core, the tick of the principal's least recently written session there.
+    oldest: OnceLock<Box<[AtomicU64]>>,
+    /// Shared by all principals, so that many of them cannot flood the log.
+    rate_warnings: Arc<LogThrottle>,
+}
+
+/// A copy of one principal's counters, as the admin API lists them.
+#[derive(Debug, Serialize)]
+pub(crate) struct UsageReport {
+    pub(crate) principal: String,
+    pub(crate) events: u64,
+    pub(crate) bytes: u64,
+    pub(crate) rate_limited: u64,
+    pub(crate) sessions: u64,
+    pub(crate) buffer_bytes: u64,
+    pub(crate) history_bytes: u64,
+    pub(crate) evictions: u64,
+    rate: Option<u64>,
+    byte_rate: Option<u64>,
+}
+
+impl PrincipalUsage {
+    pub(super) fn new(name: Arc<str>, rate_warnings: Arc<LogThrottle>) -> Self {
+        // The hash key is fixed, because `history.db` stores the result.
+        let mut hasher = SipHasher13::new();
+        hasher.write(name.as_bytes());
+        let key = if &*name == MAIN_NAME { 0 } else { hasher.finish().max(1) };
+        Self { name, key, rate_warnings, ..Self::default() }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns a hash of the name, which is 0 only for clients without a scoped token.
+    pub(crate) fn key(&self) -> u64 {
+        self.key
+    }
+
+    pub(super) fn set_rates(&self, rates: PublishRates) {
+        self.event_rate.set_limit(rates.events);
+        self.byte_rate.set_limit(rates.bytes);
+    }
+
+    /// Charges a whole request if both rates allow anything now. Otherwise returns when to try again.
+    pub(crate) fn try_charge(&self, events: usize, bytes: usize, now: Now) -> Result<(), Deadline> {
+        let charged = match self.byte_rate.closed_until(now) {
+            Some(at) => Err(at.max(self.event_rate.closed_until(now).unwrap_or(at))),
+            None => self.event_rate.try_charge(events, now),
+        };
+        charged.inspect_err(|_| self.report_limited(now))?;
+        self.byte_rate.charge(bytes, now);
+        self.count_published(events, bytes);
+        Ok(())
+    }
+
+    /// Charges one event unconditionally. Returns the time until which it must wait, or `None` if it may proceed.
+    pub(crate) fn charge(&self, bytes: usize, now: Now) -> Option<Deadline> {
+        self.count_published(1, bytes);
+        self.event_rate.charge(1, now).max(self.byte_rate.charge(bytes, now)).inspect(|_| self.report_limited(now))
+    }
+
+    fn count_published(&self, events: usize, bytes: usize) {
+        self.events.fetch_add(events as u64, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    #[cold]
+    fn report_limited(&self, now: Now) {
+        self.rate_limited.fetch_add(1, Ordering::Relaxed);
+        if self.rate_warnings.record(now).is_some() {
+            warn!(
+                principal = self.name(),
+                "a principal is publishing faster than its rate limit: refusing its POSTs and slowing its WebSockets"
+            );
+        }
+    }
+
+    pub(super) fn is_rested(&self, now: Now) -> bool {
+        self.event_rate.is_rested(now) && self.byte_rate.is_rested(now)
+    }
+
+    pub(crate) fn count_eviction(&self) {
+        self.evictions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Publishes the tick of the least recently written session on one of `cores` cores. Returns the previous one.
+    pub(crate) fn replace_oldest(&self, core: usize, cores: usize, tick: Option<u64>) -> Option<u64> {
+        let oldest = self.oldest.get_or_init(|| (0..cores).map(|_| AtomicU64::new(NO_SESSION)).collect());
+        Some(oldest.get(core)?.swap(tick.unwrap_or(NO_SESSION), Ordering::AcqRel)).filter(|tick| *tick != NO_SESSION)
+    }
+
+    /// Returns the tick of the least recently written session on a core.
+    pub(crate) fn oldest_on(&self, core: usize) -> Option<u64> {
+        Some(self.oldest.get()?.get(core)?.load(Ordering::Acquire)).filter(|tick| *tick != NO_SESSION)
+    }
+
+    pub(super) fn report(&self, history_bytes: u64) -> UsageReport {
+        let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let [sessions, buffer_bytes] = self.held.each_ref().map(value);
+        UsageReport {
+            principal: self.name.to_string(),
+            events: value(&self.events),
+            bytes: value(&self.bytes),
+            rate_limited: value(&self.rate_limited),
+            sessions,
+            buffer_bytes,
+            history_bytes,
+            evictions: value(&self.evictions),
+            rate: self.event_rate.limit(),
+            byte_rate: self.byte_rate.limit(),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Records which principal holds each of a directory's sessions, and publishes that in the table of principals.
+//!
+//! A session belongs to the first scoped principal that publishes to it, and until then to `AEP_TOKEN`.
+//!
+//! Each session is filed under a tick that it once had. A write files it again only if it is its principal's *head*,
+//! the least recently written one, so most writes change no order.
+//!
+//! Invariants: a head is filed under its current tick, and that tick is published for as long as the ranking counts
+//! one of the principal's sessions on this core.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::recency::Recency;
+use crate::ops::principals::{PrincipalTable, PrincipalUsage};
+
+/// The memory that recording a session takes at most, which includes a principal that has no other session.
+pub(super) const HOLDING_BYTES: usize = 768;
+
+#[derive(Debug)]
+struct HeldSession {
+    principal: Arc<PrincipalUsage>,
+    filed: u64,
+    bytes: usize,
+}
+
+/// The principals of one core's sessions, which are identified by their slots.
+#[derive(Debug)]
+pub(super) struct Holdings {
+    table: Arc<PrincipalTable>,
+    core: usize,
+    cores: usize,
+    sessions: Vec<Option<HeldSession>>,
+    /// The sessions by their principal's key, the tick under which they are filed, and their slot.
+    order: BTreeSet<(u64, u64, u32)>,
+    /// The heads' slots, by tick and key.
+    heads: BTreeMap<(u64, u64), u32>,
+}
+
+impl Holdings {
+    pub(super) fn new(table: Arc<PrincipalTable>, core: usize, cores: usize) -> Self {
+        Self { table, core, cores, sessions: Vec::new(), order: BTreeSet::new(), heads: BTreeMap::new() }
+    }
+
+    pub(super) fn principal(&self, slot: u32) -> Option<&Arc<PrincipalUsage>> {
+        Some(&self.sessions.get(slot as usize)?.as_ref()?.principal)
+    }
+
+    /// Records a session's size and recency after a change. `publisher` is the scoped principal that wrote to it.
+    pub(super) fn update(
+        &mut self,
+        slot: u32,
+        bytes: usize,
+        publisher: Option<&Arc<PrincipalUsage>>,
+        recency: &Recency,
+    ) {
+        if publisher.is_some_and(|publisher| publisher.key() != 0)
+            && self.principal(slot).is_some_and(|holder| holder.key() == 0)
+        {
+            self.remove(slot, recency);
+        }
+        let Some(Some(held)) = self.sessions.get_mut(slot as usize) else {
+            return self.insert(slot, bytes, Arc::clone(publisher.unwrap_or(self.table.main())), recency);
+        };
+        if held.bytes != bytes {
+            self.table.add_held(&held.principal, 0, bytes as i64 - held.bytes as i64);
+            held.bytes = bytes;
+        }
+        if self.heads.contains_key(&(held.filed, held.principal.key())) {
+            let principal = Arc::clone(&held.principal);
+            self.publish_head(&principal, recency);
+        }
+    }
+
+    fn insert(&mut self, slot: u32, bytes: usize, principal: Arc<PrincipalUsage>, recency: &Recency) {
+        let (index, filed) = (slot as usize, recency.tick(slot));
+        if index >= self.sessions.len() {
+            self.sessions.resize_with(index + 1, || None);
+        }
+        self.sessions[index] = Some(HeldSession { principal: Arc::clone(&principal), filed, bytes });
+        self.order.insert((principal.key(), filed, slot));
+        self.publish_head(&principal, recency);
+        self.table.add_held(&principal, 1, bytes as i64);
+    }
+
+    pub(super) fn remove(&mut self, slot: u32, recency: &Recency) {
+        let Some(held) = self.sessions.get_mut(slot as usize).and_then(Option::take) else { return };
+        self.table.add_held(&held.principal, -1, -(held.bytes as i64));
+        self.order.remove(&(held.principal.key(), held.filed, slot));
+        self.publish_head(&held.principal, recency);
+    }
+
+    /// Returns a principal's sessions with the ticks under which they are filed, lowest first.
+    fn filed(&self, key: u64) -> impl Iterator<Item = (u64, u32)> {
+        self.order.range((key, 0, 0)..=(key, u64::MAX, u32::MAX)).map(|&(_, filed, slot)| (filed, slot))
+    }
+
+    /// Files a principal's sessions again until the first has its current tick, and publishes that tick.
+    fn publish_head(&mut self, principal: &PrincipalUsage, recency: &Recency) {
+        let key = principal.key();
+        let head = loop {
+            let head = self.filed(key).next();
+            let Some((filed, slot)) = head.filter(|(filed, slot)| *filed != recency.tick(*slot)) else { break head };
+            self.order.remove(&(key, filed, slot));
+            self.order.insert((key, recency.tick(slot), slot));
+            if let Some(held) = &mut self.sessions[slot as usize] {
+                held.filed = recency.tick(slot);
+            }
+        };
+        if let Some(previous) = principal.replace_oldest(self.core, self.cores, head.map(|(tick, _)| tick)) {
+            self.heads.remove(&(previous, key));
+        }
+        self.heads.extend(head.map(|(tick, slot)| ((tick, key), slot)));
+    }
+
+    /// Returns the slot of a head that has this tick.
+    pub(super) fn head_at(&self, tick: u64) -> Option<u32> {
+        self.heads.range((tick, 0)..=(tick, u64::MAX)).next().map(|(_, slot)| *slot)
+    }
+
+    /// Returns the tick and slot of a principal's least recently written session other than `except`.
+    pub(super) fn oldest(&self, key: u64, except: Option<u32>, recency: &Recency) -> Option<(u64, u32)> {
+        let mut oldest: Option<(u64, u32)> = None;
+        for (filed, slot) in self.filed(key).filter(|(_, slot)| Some(*slot) != except) {
+            if oldest.is_some_and(|(tick, _)| tick <= filed) {
+                break;
+            }
+            oldest = oldest.into_iter().chain([(recency.tick(slot), slot)]).min();
+        }
+        oldest
+    }
+}

@@ -1,0 +1,114 @@
+//! Chooses and evicts sessions when the replay buffers reach a limit.
+//!
+//! The least recently written session goes first. If several principals hold sessions, only those of the heaviest one
+//! are considered (`ops/principals/`).
+
+use std::sync::Arc;
+
+use tracing::info;
+
+use super::{Owner, RemoteEviction};
+use crate::base::time::Now;
+use crate::ops::metrics::EvictionCause;
+use crate::ops::principals::{BufferLimit, PrincipalUsage};
+use crate::relay::directory::SessionId;
+
+impl Owner {
+    /// Begins to record the principal of each session, once the relay has scoped tokens. A cluster's events carry no
+    /// principal, and its buffers are only a cache.
+    pub(super) fn track_principals(&mut self) {
+        let table = self.shared.principals();
+        if table.is_enabled() && self.cluster.is_none() {
+            self.directory.track_principals(table, usize::from(self.core.0), self.shared.owners.cores());
+        }
+    }
+
+    /// Frees memory for `needed` bytes of `writer` by evicting another session. If none may be evicted, evicts the
+    /// lowest positions of `writer`. Returns whether the write should be tried again.
+    pub(super) fn free_memory(
+        &mut self,
+        writer: &str,
+        needed: usize,
+        publisher: Option<&Arc<PrincipalUsage>>,
+    ) -> Result<bool, RemoteEviction> {
+        let (writer, table) = (self.directory.session(writer), self.shared.principals());
+        let payer = writer.and_then(|id| self.directory.principal(id)).or(publisher).unwrap_or(table.main());
+        let heaviest =
+            table.heaviest(BufferLimit::Bytes, self.shared.replay_budget.capacity_bytes(), Some((payer, needed)));
+        let here = match (&heaviest, writer) {
+            (Some(heaviest), _) => self.directory.oldest_of(heaviest, writer),
+            (None, Some(writer)) => self.directory.oldest_except(writer),
+            (None, None) => self.directory.oldest(),
+        };
+        let elsewhere = self.shared.oldest_of(heaviest.as_deref(), Some(self.core));
+        match (here, elsewhere) {
+            (Some((tick, session)), _) if elsewhere.is_none_or(|(_, other)| tick < other) => {
+                self.evict(session, EvictionCause::Bytes);
+                Ok(true)
+            }
+            (_, Some((core, tick))) => Err(RemoteEviction(core, tick)),
+            // Another core has just evicted that principal's last session.
+            _ if heaviest.is_some_and(|heaviest| heaviest.key() != payer.key()) => Ok(true),
+            _ => {
+                let Some(writer) = writer else { return Ok(false) };
+                self.note_eviction(writer, EvictionCause::Bytes);
+                Ok(self.directory.trim_lowest(writer, needed) > 0)
+            }
+        }
+    }
+
+    pub(super) fn evict(&mut self, session: SessionId, cause: EvictionCause) {
+        self.metrics.sessions_evicted.increment(cause);
+        self.note_eviction(session, cause);
+        self.directory.evict(session);
+        self.publish_state();
+        match cause {
+            EvictionCause::Bytes => self.shared.session_evicted(),
+            // Reserving the eviction has already lowered the count.
+            EvictionCause::Sessions => {}
+        }
+    }
+
+    /// Evicts the session whose tick is `tick`, if it is the oldest of this core or of its principal on this core.
+    /// Returns whether it was evicted.
+    pub fn evict_oldest_if(&mut self, tick: u64, cause: EvictionCause) -> bool {
+        let Some(session) = self.directory.oldest_at(tick) else { return false };
+        self.evict(session, cause);
+        if cause == EvictionCause::Sessions {
+            self.activity.on_evicted(tick);
+        }
+        true
+    }
+
+    /// Counts an eviction for the session's principal. With a stored history, an eviction loses nothing.
+    fn note_eviction(&mut self, session: SessionId, cause: EvictionCause) {
+        if let Some(principal) = self.directory.principal(session).filter(|_| self.archive.is_none()) {
+            principal.count_eviction();
+            self.last_evicted = Some((Arc::clone(principal), cause));
+        }
+    }
+
+    /// Returns whether there are evictions to report with [`Owner::take_active_evictions`] or
+    /// [`Owner::log_evicted_principal`].
+    pub(crate) fn has_evicted(&self) -> bool {
+        self.activity.has_evicted() || self.last_evicted.is_some()
+    }
+
+    /// Returns how many active sessions the session limit has evicted since the last call.
+    pub(crate) fn take_active_evictions(&mut self, now: Now) -> u64 {
+        self.activity.take_active_evictions(now)
+    }
+
+    /// Logs the principal that has last lost events, at most once a minute for all cores.
+    pub(crate) fn log_evicted_principal(&mut self, now: Now) {
+        if let Some((principal, cause)) = self.last_evicted.take()
+            && self.shared.counts.principal_evictions.record(now).is_some()
+        {
+            let limit = match cause {
+                EvictionCause::Bytes => "AEP_BUFFER_BYTES",
+                EvictionCause::Sessions => "AEP_MAX_SESSIONS",
+            };
+            info!(principal = principal.name(), "{limit} is reached: evicting this principal's oldest events");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Compares the evictions of several owners with a plain list of sessions.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::limits::Limits;
+use crate::relay::event::testing::with_event;
+
+const PRINCIPALS: [&str; 4] = ["AEP_TOKEN", "token:a", "token:b", "jwt:c"];
+const SESSIONS_MAX: usize = 12;
+
+/// The sessions of all owners by name, each with its principal, its tick and its bytes.
+type SessionList = BTreeMap<String, (String, u64, u64)>;
+
+fn list(owners: &[Owner]) -> SessionList {
+    let sessions = owners.iter().flat_map(|Owner { directory, .. }| {
+        directory.held().map(move |(tick, id)| {
+            let (name, principal) = (directory.find_held(id).unwrap().0, directory.principal(id).unwrap());
+            (name.to_owned(), (principal.name().to_owned(), tick, directory.held_by(id) as u64))
+        })
+    });
+    sessions.collect()
+}
+
+fn total(sessions: &SessionList, principal: &str, cause: EvictionCause) -> u64 {
+    let own = sessions.values().filter(|(holder, ..)| holder == principal);
+    own.map(|(.., bytes)| if cause == EvictionCause::Bytes { *bytes } else { 1 }).sum()
+}
+
+/// Checks that each session that is gone was, in its turn, the oldest of a heaviest principal. `writer` is the session
+/// being written, with its principal and the bytes that it needs.
+fn check_evicted(mut before: SessionList, after: &SessionList, cause: EvictionCause, writer: (&str, &str, u64)) {
+    let mut gone: Vec<String> = before.keys().filter(|name| !after.contains_key(*name)).cloned().collect();
+    while !gone.is_empty() {
+        let weight = |principal: &str| total(&before, principal, cause) + u64::from(principal == writer.1) * writer.2;
+        // A writer whose principal has no other session gives up its own events, and so becomes lighter.
+        let is_alone = !before.iter().any(|(name, (holder, ..))| holder == writer.1 && name != writer.0);
+        let least = |principal: &str| if principal == writer.1 && is_alone { writer.2 } else { weight(principal) };
+        let is_next = |name: &String| {
+            let (principal, tick, _) = &before[name];
+            let mut others = before.iter().filter(|(other, (holder, ..))| holder == principal && *other != writer.0);
+            PRINCIPALS.iter().all(|other| least(other) <= weight(principal)) && others.all(|(_, own)| own.1 >= *tick)
+        };
+        let next = gone.iter().position(is_next).unwrap_or_else(|| panic!("{gone:?} of {before:?} for {writer:?}"));
+        before.remove(&gone.swap_remove(next));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, max_shrink_iters: 200, ..ProptestConfig::default() })]
+
+    #[test]
+    fn the_heaviest_principal_loses_its_oldest_session_on_any_core(
+        cores in 1..5_usize,
+        writes in prop::collection::vec((0..PRINCIPALS.len(), 0..16_usize, prop_oneof![0..300_usize, 0..200_000_usize]), 1..120),
+    ) {
+        let limits = Limits { sessions_max: SESSIONS_MAX, replay_bytes_max: 1 << 20, ..Limits::default() };
+        let shared = Arc::new(Shared::new(limits, cores, false));
+        shared.principals().enable();
+        let mut owners: Vec<_> =
+            shared.owners.every_core().map(|core| Owner::new(core, Arc::clone(&shared), Arc::default())).collect();
+        for (tick, (principal, session, bytes)) in (1..).zip(writes) {
+            // Later principals have fewer sessions.
+            let (name, principal) = (format!("{principal}-{}", session >> principal), PRINCIPALS[principal]);
+            let (usage, own) = (shared.principals().usage_of(principal), usize::from(shared.owners.owner_of(&name).0));
+            let data = "x".repeat(bytes);
+            let members = format!(r#""type":"run.started","session":"{name}","seq":{tick},"x":"{data}""#);
+            let before = list(&owners);
+            let needed = with_event(&members, |event| {
+                while let Err(RemoteEviction(core, oldest)) = owners[own].write(&name, &event, Some(&usage), tick, &mut 0) {
+                    assert!(owners[usize::from(core.0)].evict_oldest_if(oldest, EvictionCause::Bytes));
+                }
+                event.raw().len() as u64
+            });
+            let written = list(&owners);
+            check_evicted(before, &written, EvictionCause::Bytes, (&name, principal, needed));
+            while shared.claim_eviction() {
+                let (core, oldest) = shared.next_session_to_evict().unwrap();
+                prop_assert!(owners[usize::from(core.0)].evict_oldest_if(oldest, EvictionCause::Sessions));
+            }
+            let after = list(&owners);
+            prop_assert_eq!(after.len(), written.len().min(SESSIONS_MAX));
+            check_evicted(written, &after, EvictionCause::Sessions, ("", "", 0));
+            for report in shared.principals().reports() {
+                let expected = [EvictionCause::Sessions, EvictionCause::Bytes].map(|cause| total(&after, &report.principal, cause));
+                prop_assert_eq!([report.sessions, report.buffer_bytes], expected);
+            }
+        }
+    }
+}

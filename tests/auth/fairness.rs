@@ -1,0 +1,231 @@
+//! One principal's load does not evict another's events, and the operator can see and limit the heaviest.
+
+use serde_json::{Value, json};
+
+use crate::cursors::client::{CursorStream, Received};
+use crate::fixture::*;
+use crate::support::*;
+
+const HEAVY: &str = "secret-one";
+const LIGHT: &str = "secret-two";
+
+/// Returns a configuration with JWTs, the tokens `one` and `two`, and the admin listener.
+fn config(settings: &str) -> String {
+    let tokens = ["one", "two"].map(|name| named(name, "publish = true\nread = true\ninspect = true")).concat();
+    format!("admin = '127.0.0.1:0'\n{settings}\n{tokens}{HS256}")
+}
+
+fn start(settings: &str, cores: usize) -> Guarded {
+    Guarded::with(Files::new(), &config(settings), |options| _ = options.env("AEP_CORES", cores))
+}
+
+fn restart(mut server: Guarded, settings: &str) -> Guarded {
+    assert!(server.relay.term().success());
+    Guarded::with(server.files, &config(settings), |options| _ = options.env("AEP_CORES", 3))
+}
+
+fn user(name: &str) -> String {
+    signed(json!({"sub": name, "aep": {"publish": true, "read": true}}))
+}
+
+#[track_caller]
+fn post(server: &Guarded, token: &str, events: &[String]) {
+    let response = server.ask(token, "POST /events", &events.join("\n"));
+    assert_eq!(response.status, 202, "{}", response.text());
+}
+
+fn ask_question(server: &Guarded, token: &str) -> String {
+    let question = event("question", 1).kind("attention.requested").build();
+    post(server, token, std::slice::from_ref(&question));
+    question
+}
+
+fn new_sessions(numbers: std::ops::Range<usize>) -> Vec<String> {
+    numbers.map(|number| event(&format!("s{number}"), 1).build()).collect()
+}
+
+/// Publishes events of 100 kB to `sessions` sessions in turn.
+fn post_large(server: &Guarded, token: &str, seqs: std::ops::Range<u64>, sessions: u64) {
+    let data = json!({"text": "x".repeat(100_000)}).to_string();
+    seqs.for_each(|seq| post(server, token, &[event(&format!("big{}", seq % sessions), seq).data(&data).build()]));
+}
+
+fn replay(server: &Guarded, session: &str) -> Vec<String> {
+    server.replay(LIGHT, &json!([{"session": session}]).to_string())
+}
+
+#[track_caller]
+fn expect_gap(server: &Guarded, session: &str, seq: u64) {
+    let replayed = server.replay(LIGHT, &json!([{"session": session, "epoch": 0, "seq": seq}]).to_string());
+    assert!(replayed.first().is_some_and(|first| first.contains("replay-exhausted")), "{session} has no notice");
+}
+
+fn admin(server: &Guarded, target: &str) -> Response {
+    let mut http = Http::to(server.relay.admin_address());
+    http.send(format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
+    http.response()
+}
+
+fn heaviest(server: &Guarded, sort: &str) -> Value {
+    admin(server, &format!("/principals?sort={sort}&limit=1")).json()["principals"][0].clone()
+}
+
+#[track_caller]
+fn expect_logged(server: &Guarded, text: &str, principal: &str) {
+    let is_logged = || server.relay.stderr().lines().any(|line| line.contains(text) && line.contains(principal));
+    wait_until("the principal is logged", is_logged);
+    assert!(!server.relay.stderr().contains(HEAVY));
+}
+
+#[test]
+fn many_sessions_of_one_token_do_not_evict_the_question_of_another() {
+    for cores in [1, 8] {
+        let server = start("", cores);
+        let question = ask_question(&server, LIGHT);
+        post(&server, HEAVY, &new_sessions(0..520));
+        assert_eq!(replay(&server, "question"), [question]);
+        assert_eq!([replay(&server, "s20").len(), replay(&server, "s21").len()], [0, 1]);
+        expect_gap(&server, "s20", 0);
+        let listed = heaviest(&server, "sessions");
+        let counts = ["principal", "events", "sessions", "evictions"].map(|member| listed[member].clone());
+        assert_eq!(counts, [json!("token:one"), json!(520), json!(499), json!(21)]);
+        expect_logged(&server, "AEP_MAX_SESSIONS is reached", "token:one");
+    }
+}
+
+#[test]
+fn a_jwt_subject_is_protected_from_a_throttled_websocket_and_from_the_main_token() {
+    let server = Guarded::with(Files::new(), &config("max-sessions = 10\nprincipal-rate = 20"), |options| {
+        options.token("main");
+    });
+    let question = ask_question(&server, &user("ann"));
+    let mut ws = server.socket(&user("bob"), "a");
+    new_sessions(0..35).iter().for_each(|event| ws.text(event));
+    ws.sync();
+    assert_eq!(replay(&server, "question"), std::slice::from_ref(&question));
+    assert_eq!(heaviest(&server, "sessions")["sessions"], 9);
+    post(&server, "main", &new_sessions(100..200));
+    assert_eq!(replay(&server, "question"), [question]);
+}
+
+#[test]
+fn a_lone_token_uses_all_sessions_and_loses_the_least_recently_written() {
+    let server = start("max-sessions = 50", 4);
+    post(&server, HEAVY, &new_sessions(0..50));
+    post(&server, HEAVY, &[event("s0", 2).build(), event("s50", 1).build()]);
+    assert_eq!(["s0", "s1", "s2"].map(|session| replay(&server, session).len()), [2, 0, 1]);
+    assert_eq!(heaviest(&server, "sessions")["sessions"], 50);
+}
+
+#[test]
+fn large_events_of_one_token_do_not_evict_the_question_of_another_from_memory() {
+    for sessions in [1, 7] {
+        let server = start("max-body = '256KiB'\nbuffer-bytes = '4MiB'", 4);
+        let question = ask_question(&server, LIGHT);
+        post_large(&server, HEAVY, 1..100, sessions);
+        assert_eq!(replay(&server, "question"), [question]);
+        expect_gap(&server, "big0", 0);
+        assert!(heaviest(&server, "buffer_bytes")["buffer_bytes"].as_u64().unwrap() > 2 << 20);
+        expect_logged(&server, "AEP_BUFFER_BYTES is reached", "token:one");
+    }
+}
+
+#[test]
+fn a_snapshot_keeps_each_sessions_principal() {
+    let settings = "snapshot = 'DIR/snapshot'\nmax-sessions = 20";
+    let server = start(settings, 2);
+    let question = ask_question(&server, &user("ann"));
+    post(&server, HEAVY, &new_sessions(0..19));
+    let server = restart(server, &settings.replace("20", "10"));
+    post(&server, HEAVY, &new_sessions(19..60));
+    assert_eq!(replay(&server, "question"), [question]);
+}
+
+#[test]
+fn tokens_that_a_reload_adds_share_the_capacity_with_earlier_sessions() {
+    let settings = "max-sessions = 20";
+    let server = Guarded::with(Files::new(), &format!("admin = '127.0.0.1:0'\n{settings}"), |options| {
+        options.token("main");
+    });
+    post(&server, "main", &new_sessions(0..20));
+    server.reload(&config(settings));
+    wait_until("the sessions are counted", || heaviest(&server, "sessions")["sessions"] == 20);
+    let question = ask_question(&server, LIGHT);
+    post(&server, "main", &new_sessions(20..60));
+    assert_eq!(replay(&server, "question"), [question]);
+}
+
+#[test]
+fn large_events_of_one_token_do_not_remove_the_question_of_another_from_disk() {
+    let settings = "history = true\nhistory-bytes = '4MiB'";
+    let server = start(settings, 2);
+    let question = ask_question(&server, LIGHT);
+    let cursor = server.ask(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    post_large(&server, HEAVY, 1..100, 1);
+    expect_logged(&server, "AEP_HISTORY_BYTES", "token:one");
+    let server = restart(server, settings);
+    post_large(&server, HEAVY, 100..200, 1);
+    let server = restart(server, settings);
+    assert_eq!(replay(&server, "question"), [question]);
+    expect_gap(&server, "big0", 1);
+    assert!((20..42).contains(&replay(&server, "big0").len()), "the heavy token should have the rest of the space");
+    assert!(server.files.0.join("data/history.db").metadata().unwrap().len() < 4 << 20);
+    let has_gap = |filter: &str| {
+        let target = query("GET /stream", &[("cursor", &cursor), ("filter", filter)]);
+        !CursorStream::accept(server.send(LIGHT, &target, &[], "")).replay().gaps.is_empty()
+    };
+    assert_eq!(["{}", r#"{"session":"big0"}"#, r#"{"session":"question"}"#].map(has_gap), [true, true, false]);
+    wait_until("the stored bytes are listed", || heaviest(&server, "history_bytes")["principal"] == "token:one");
+}
+
+#[test]
+fn a_replay_that_the_heavy_tokens_removal_overtakes_gets_a_gap() {
+    // With one buffered event, the replay reads from disk.
+    let server = start("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
+    ask_question(&server, LIGHT);
+    post_large(&server, HEAVY, 1..110, 1);
+    let mut http = Http::connect_narrow(&server.relay);
+    http.send(request("GET", "/stream?cursor=start", &[("Authorization", &format!("Bearer {LIGHT}"))], b""));
+    let mut stream = CursorStream::accept(http);
+    stream.events(2);
+    post_large(&server, HEAVY, 110..260, 1);
+    for seq in 2.. {
+        match std::iter::from_fn(|| stream.message()).find(|message| *message != Received::Cursor).unwrap() {
+            Received::Event(event) => assert!(event.contains(&format!("\"seq\":{seq},")), "{seq} is missing silently"),
+            other => return assert_eq!(other, Received::Notice("gap".into(), json!({"reason": "evicted"}))),
+        }
+    }
+}
+
+#[test]
+fn a_reload_changes_the_rates_of_open_connections() {
+    let server = start("", 2);
+    let mut ws = server.socket(&user("ann"), "a");
+    let limit = |rates: &str| server.reload(&format!("{}[[auth.limit]]\nprincipal = 'jwt:ann'\n{rates}", config("")));
+    let status = |token: &str| server.ask(token, "POST /events", &event("s", 1).build()).status;
+    limit("byte-rate = 1");
+    // The first event uses up the rate for minutes, so the second waits.
+    numbered("s", 1..3).iter().for_each(|event| ws.text(event));
+    wait_until("the WebSocket is throttled", || heaviest(&server, "rate_limited")["rate_limited"] == 1);
+    assert_eq!([status(&user("ann")), status(&user("bob"))], [429, 202]);
+    expect_logged(&server, "rate limit", "jwt:ann");
+    limit("rate = 1000\nbyte-rate = '1MiB'");
+    ws.sync();
+    assert_eq!(status(&user("ann")), 202);
+    server.reload(&config("principal-rate = 1"));
+    post(&server, HEAVY, &numbered("t", 1..600));
+    assert_eq!(status(HEAVY), 429);
+}
+
+#[test]
+fn metrics_name_at_most_ten_principals_and_escape_their_names() {
+    let server = start("", 2);
+    (0..30).for_each(|number| post(&server, &user(&format!("u{number}")), &new_sessions(number..number + 1)));
+    post(&server, &user(r#"a"}\b"#), &new_sessions(100..103));
+    let metrics = server.ask(HEAVY, "GET /metrics", "").text();
+    let series: Vec<_> = metrics.lines().filter(|line| line.starts_with("aep_relay_principal_sessions")).collect();
+    assert_eq!((series.len(), series[0]), (10, r#"aep_relay_principal_sessions{principal="jwt:a\"}\\b"} 3"#));
+    assert_eq!(heaviest(&server, "bytes")["principal"], r#"jwt:a"}\b"#);
+    assert_eq!(admin(&server, "/principals?q=u2").json()["principals"].as_array().unwrap().len(), 11);
+    assert_eq!(admin(&server, "/principals?sort=size").status, 400);
+}
