@@ -54,7 +54,10 @@ proptest! {
     #[test]
     fn the_heaviest_principal_loses_its_oldest_session_on_any_core(
         cores in 1..5_usize,
-        writes in prop::collection::vec((0..PRINCIPALS.len(), 0..16_usize, prop_oneof![0..300_usize, 0..200_000_usize]), 1..120),
+        writes in prop::collection::vec(
+            (0..PRINCIPALS.len(), 0..16_usize, prop_oneof![0..300_usize, 0..200_000_usize]),
+            1..120,
+        ),
     ) {
         let limits = Limits { sessions_max: SESSIONS_MAX, replay_bytes_max: 1 << 20, ..Limits::default() };
         let shared = Arc::new(Shared::new(limits, cores, false));
@@ -69,7 +72,9 @@ proptest! {
             let members = format!(r#""type":"run.started","session":"{name}","seq":{tick},"x":"{data}""#);
             let before = list(&owners);
             let needed = with_event(&members, |event| {
-                while let Err(RemoteEviction(core, oldest)) = owners[own].write(&name, &event, Some(&usage), tick, &mut 0) {
+                while let Err(RemoteEviction(core, oldest)) =
+                    owners[own].write(&name, &event, Some(&usage), tick, &mut 0)
+                {
                     assert!(owners[usize::from(core.0)].evict_oldest_if(oldest, EvictionCause::Bytes));
                 }
                 event.raw().len() as u64
@@ -84,7 +89,8 @@ proptest! {
             prop_assert_eq!(after.len(), written.len().min(SESSIONS_MAX));
             check_evicted(written, &after, EvictionCause::Sessions, ("", "", 0));
             for report in shared.principals().reports() {
-                let expected = [EvictionCause::Sessions, EvictionCause::Bytes].map(|cause| total(&after, &report.principal, cause));
+                let expected = [EvictionCause::Sessions, EvictionCause::Bytes]
+                    .map(|cause| total(&after, &report.principal, cause));
                 prop_assert_eq!([report.sessions, report.buffer_bytes], expected);
             }
         }
