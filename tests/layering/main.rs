@@ -40,7 +40,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "ops::tls",
         ],
     ),
-    ("protocol", &["engine::service", "wire", "base", "limits", "ops::metrics"]),
+    ("protocol", &["engine::service", "wire", "base", "limits", "ops::metrics", "ops::principals"]),
     ("cluster", &["relay", "engine::service", "engine::spawn", "wire", "base", "limits", "ops"]),
     ("auth", &["relay::filter", "protocol::principal", "engine::spawn", "wire", "base", "ops"]),
     ("gateway", &["auth", "relay", "protocol", "engine::service", "wire", "base", "limits", "ops"]),
@@ -68,7 +68,8 @@ const PROTOCOLS: &[&str] = &["relay", "sessions", "devices"];
 const PROTOCOL_SEES: &[&str] = &["protocol", "engine::service", "wire", "base", "limits", "ops::auth", "ops::metrics"];
 
 /// What one protocol may see besides.
-const BESIDES: &[(&str, &str)] = &[("relay", "store::history"), ("sessions", "store"), ("devices", "store")];
+const BESIDES: &[(&str, &str)] =
+    &[("relay", "ops::principals"), ("relay", "store::history"), ("sessions", "store"), ("devices", "store")];
 
 /// What has a home: the words that betray it, and where they may stand outside of unit tests.
 const HOMES: &[(&[&str], &[&str])] = &[

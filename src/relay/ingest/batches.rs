@@ -5,6 +5,7 @@
 //! sent.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use crate::engine::service::CoreId;
 use crate::protocol::principal::Principal;
@@ -76,7 +77,7 @@ impl Batches {
             batch.claims.push(ClaimNote { event: u32::try_from(batch.batch.len()).unwrap_or(u32::MAX), ..claim });
         }
         if publisher.is_some() || !batch.publishers.is_empty() {
-            batch.set_next_publisher(publisher.map(|publisher| &publisher.usage));
+            set_next_publisher(batch, publisher);
         }
         batch.batch.push(event);
         batch.ordinals.push(self.events);
@@ -125,6 +126,15 @@ impl Batches {
         (self.events, self.bytes) = (0, 0);
         let owners = (0u16..).map(CoreId).zip(&mut self.by_owner);
         owners.flat_map(|(owner, batches)| batches.drain(..).map(move |batch| (owner, batch)))
+    }
+}
+
+/// Sets the publisher of the event that is added to `owned` next.
+#[inline(never)]
+fn set_next_publisher(owned: &mut OwnedBatch, publisher: Option<&Principal>) {
+    let (next, usage) = (owned.batch.len(), publisher.map(|publisher| &publisher.usage));
+    if owned.publisher(next).map(Arc::as_ptr) != usage.map(Arc::as_ptr) {
+        owned.publishers.push((next, usage.cloned()));
     }
 }
 

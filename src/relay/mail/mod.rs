@@ -216,15 +216,6 @@ impl OwnedBatch {
         self.publishers[..begun].last()?.1.as_ref()
     }
 
-    /// Sets the publisher of the event that is added next.
-    #[inline(never)]
-    pub(crate) fn set_next_publisher(&mut self, publisher: Option<&Arc<PrincipalUsage>>) {
-        let next = self.batch.len();
-        if self.publisher(next).map(Arc::as_ptr) != publisher.map(Arc::as_ptr) {
-            self.publishers.push((next, publisher.cloned()));
-        }
-    }
-
     /// Returns whether the history thread found the event at `index` to be a duplicate.
     #[cold]
     pub(crate) fn is_stored_before(&self, index: usize) -> bool {
