@@ -215,6 +215,8 @@ fn a_reload_changes_the_rates_of_open_connections() {
     server.reload(&config("principal-rate = 1"));
     post(&server, HEAVY, &numbered("t", 1..600));
     assert_eq!(status(HEAVY), 429);
+    server.reload(&config("principal-byte-rate = 1"));
+    assert_eq!([status(HEAVY), status(HEAVY)], [202, 429]);
 }
 
 #[test]
