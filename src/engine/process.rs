@@ -326,6 +326,12 @@ impl Process {
         self.backlog_bytes.load(Ordering::Relaxed) > self.limits.backlog_bytes_max
     }
 
+    /// Returns whether the backlogs exceed their limit by an eighth, so that none may grow until some are freed.
+    pub(super) fn is_backlog_far_over(&self) -> bool {
+        let bytes_max = self.limits.backlog_bytes_max;
+        self.backlog_bytes.load(Ordering::Relaxed) > bytes_max.saturating_add(bytes_max / 8)
+    }
+
     /// Returns the part of the backlog limit that no backlog uses.
     pub(super) fn unused_backlog_bytes(&self) -> usize {
         self.limits.backlog_bytes_max.saturating_sub(self.backlog_bytes.load(Ordering::Relaxed))

@@ -296,6 +296,22 @@ fn backlogs_and_delivery_blocks_cost_what_is_counted() {
 // ── requests and messages being received ──
 
 #[test]
+fn copying_shared_events_for_many_stalled_consumers_stays_within_the_backlog_limit() {
+    let settings = [("AEP_BUFFER_BYTES", 8 * MIB), ("AEP_BACKLOG_BYTES", 8 * MIB), ("AEP_DELIVERY_BYTES", 2 * MIB)];
+    let Measured { relay, before } = Measured::start(&[&settings[..], &[("AEP_QUEUE_BYTES", 8 * MIB)]].concat());
+    // When the delivery blocks are full, each of these needs a copy of at least half a megabyte.
+    let _stalled: Vec<Sse> = (0..400).map(|_| Sse::narrow(&relay, &[])).collect();
+    let data = format!(r#"{{"text":"{}"}}"#, "a".repeat(20_000));
+    for first in (0..300).step_by(10) {
+        let events = (first..first + 10).map(|seq| event("s", seq).severity("error").data(&data).build());
+        relay.publish(&events.collect::<Vec<_>>());
+    }
+    wait_until("most consumers are disconnected", || relay.metric("slow_consumers", "") > 350);
+    let peak = relay.resident_most_kib() as usize * 1024 - before;
+    assert!(peak < 64 * MIB, "resident memory grew by {} MiB", peak / MIB);
+}
+
+#[test]
 fn what_is_being_received_costs_what_is_counted() {
     let measured = Measured::start(&[("AEP_RECEIVE_BYTES", BUDGET)]);
     let head =

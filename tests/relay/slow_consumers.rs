@@ -603,8 +603,8 @@ fn a_finite_response_waits_for_a_reader_that_pauses() {
     // A closing connection whose peer does not answer is given up after five seconds at most.
     thread::sleep(Duration::from_secs(7));
     for replay in &mut replays {
-        let is_complete =
-            replay.rest().iter().any(|message| matches!(message, Message::Event { data, .. } if *data == large));
+        let chunks: Vec<_> = std::iter::from_fn(|| replay.chunk()).collect();
+        let is_complete = String::from_utf8(chunks.concat()).unwrap().contains(&large);
         assert!(is_complete, "the replay lacks its event");
     }
     assert!(history.response().text().contains(&large), "the history lacks its event");

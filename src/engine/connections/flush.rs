@@ -99,11 +99,12 @@ impl Connections {
         }
     }
 
-    /// Frees the oldest delivery blocks if they exceed their limit, by moving their unsent bytes into backlogs.
-    pub(in crate::engine) fn reclaim_blocks(&mut self, resources: &mut CoreResources) {
+    /// Frees the oldest delivery blocks if they exceed their limit, by moving their unsent bytes into backlogs. Returns
+    /// false if it had to stop because the backlogs are too large, since each consumer gets its own copy of a block.
+    pub(in crate::engine) fn reclaim_blocks(&mut self, resources: &mut CoreResources) -> bool {
         let bytes_max = resources.limits.delivery_bytes_max;
         if resources.output.blocks().bytes_in_use() <= bytes_max {
-            return;
+            return true;
         }
         // Freeing a quarter at once spreads the cost of visiting all lagging consumers over many blocks.
         let age = resources.output.blocks().age_to_free(bytes_max - bytes_max / 4);
@@ -116,6 +117,7 @@ impl Connections {
                 detach(conn, resources, age);
             }
         }
+        !resources.process.is_backlog_far_over()
     }
 
     /// Records the delivery latency of the consumers that were written in this iteration.
@@ -275,7 +277,7 @@ fn lags(conn: &Connection) -> bool {
 
 fn detach(conn: &mut Connection, resources: &mut CoreResources, age: u64) {
     let before = conn.queue.backlog_bytes();
-    if conn.queue.detach(resources.output.blocks(), age) > 0 {
+    if !resources.process.is_backlog_far_over() && conn.queue.detach(resources.output.blocks(), age) > 0 {
         resources.count_backlog(conn, before);
     }
 }

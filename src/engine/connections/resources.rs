@@ -102,7 +102,7 @@ pub(in crate::engine) struct NextWakeup(Cell<Option<Deadline>>);
 
 impl NextWakeup {
     /// Requests an iteration no later than `at`.
-    pub(super) fn note(&self, at: Deadline) {
+    pub(in crate::engine) fn note(&self, at: Deadline) {
         self.0.set(Some(self.0.get().map_or(at, |before| before.min(at))));
     }
 

@@ -8,6 +8,8 @@
 mod feed;
 mod timeouts;
 
+use std::time::Duration;
+
 use tracing::debug;
 
 use crate::base::time::Now;
@@ -238,6 +240,17 @@ impl<S: Service> ServiceHost<S> {
                 // The backlog is one partly sent message, which only ending the connection can free.
                 conn.end(Ending::SlowConsumer);
                 self.remove_ended();
+            }
+        }
+    }
+
+    /// Brings the delivery blocks within their limit, and disconnects consumers whenever that overfills the backlogs.
+    pub(super) fn reclaim_blocks(&mut self) {
+        while !self.context.connections.reclaim_blocks(&mut self.context.resources) {
+            self.cut_backlogs();
+            if self.context.resources.process.is_backlog_over() {
+                // Another core has the largest backlog, and has been woken.
+                return self.context.resources.next_wakeup.note(self.now().after(Duration::from_millis(1)));
             }
         }
     }

@@ -172,8 +172,8 @@ impl<S: Service> Core<S> {
         self.host.notify_drained();
         self.host.cut_backlogs();
         self.host.reset_stalled_sockets();
+        self.host.reclaim_blocks();
         let Context { connections, resources, .. } = self.host.context_mut();
-        connections.reclaim_blocks(resources);
         connections.count_lagging(resources);
         connections.pace(resources);
         self.host.remove_ended();

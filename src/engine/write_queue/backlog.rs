@@ -131,6 +131,8 @@ impl Backlog {
                 piece.len > 0
             });
             span.bytes.truncate(span.start + before - left);
+            // The truncated bytes are no longer counted, so their memory must go.
+            span.bytes.shrink_to_fit();
             !span.pieces.is_empty()
         });
         self.bytes = bytes_max - left;
