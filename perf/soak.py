@@ -107,6 +107,7 @@ async def soak(load: Load, relay: Server, options: argparse.Namespace, samples: 
         for task in endless:
             task.cancel()
     counts = {name: load.counts[name] for name in COUNTS}
+    counts["sockets of vanished peers at one time"] = max(sample.vanished_sockets for sample in samples)
     metrics = (await load.admin.call("GET", "/metrics", 200)).decode()
     for name in METRICS + (CLUSTER_METRICS if options.cluster else HISTORY_METRICS):
         counts[name] = sum(map(int, re.findall(rf"^aep_relay_{name}_total\S* (\d+)$", metrics, re.MULTILINE)))

@@ -204,11 +204,6 @@ impl Process {
         }
     }
 
-    /// Returns how many more connections the limit admits.
-    pub(super) fn unused_connections(&self) -> usize {
-        self.limits.connections_max.saturating_sub(self.connections.load(Ordering::Relaxed))
-    }
-
     /// Changes a connection's share of the receive budget from `before` to `now` bytes.
     pub(super) fn count_receiving(&self, before: usize, now: usize) {
         if recount(&self.receiving_bytes, before, now, |bytes| bytes < self.limits.receiving_bytes_max) {

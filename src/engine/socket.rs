@@ -92,13 +92,6 @@ impl Socket {
         }
     }
 
-    /// Ends the connection like [`Self::close`], but keeps the descriptor, so that its memory can still be measured.
-    pub(super) fn shut_down(&mut self) {
-        let _best_effort = self.write_unsent();
-        self.tls = None;
-        let _already_closed = self.stream.shutdown(Shutdown::Both);
-    }
-
     /// Makes closing the socket reset the connection, which frees its unsent output at once.
     pub(super) fn reset_on_close(&self) {
         let _already_closed = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));

@@ -115,38 +115,42 @@ fn consumers_that_read_are_not_disconnected_by_a_burst_above_the_socket_budget()
     wait_until("the sockets are empty", || kernel_bytes(&relay) == 0 && relay.metric("socket_bytes", "") == 0);
 }
 
-#[test]
-fn vanished_consumers_are_reset_for_memory_but_those_that_still_answer_lose_nothing() {
-    let relay = small_relay(|options| {
-        options.env("AEP_CORES", 1);
-    });
-    // These come first, so they hold the most and are examined first.
-    let mut paused: Vec<_> = (0..5).map(|_| Sse::narrow(&relay, &[])).collect();
-    let events = [noise("s", 1, 400_000), noise("s", 2, 400_000)];
-    relay.publish(&events[..1]);
-    let vanished: Vec<_> = (0..100).map(|_| Sse::subscribe(&relay, &[])).collect();
-    vanished.iter().for_each(|stream| stream.vanish());
-    relay.publish(&events[1..]);
-    wait_until("a quarter of the budget is free again", || {
-        relay.metric("slow_consumers", "") > 0 && kernel_bytes(&relay) <= 6 * MIB
-    });
-    wait_until("the limit is logged", || relay.stderr().contains("AEP_BACKLOG_BYTES is reached"));
-    assert!(relay.metric("slow_consumers", "") < 20, "no more connections are reset than necessary");
-    for stream in &mut paused {
-        stream.expect(&events);
-    }
+/// Connects 50 consumers that will not read, and 50 that receive no packets.
+fn absent_consumers(relay: &Relay) -> (Vec<Sse>, Vec<Sse>) {
+    let (paused, unreachable): (Vec<_>, Vec<_>) =
+        (0..50).map(|_| (Sse::narrow(relay, &[]), Sse::subscribe(relay, &[]))).unzip();
+    unreachable.iter().for_each(|stream| stream.vanish());
+    (paused, unreachable)
 }
 
 #[test]
-fn consumers_that_answer_but_never_read_are_reset_in_the_end() {
+fn consumers_that_pause_or_lose_packets_for_seconds_lose_nothing_while_socket_memory_is_short() {
     let relay = small_relay(|_| {});
-    let _stalled: Vec<_> = (0..100).map(|_| Sse::narrow(&relay, &[])).collect();
+    let (paused, unreachable) = absent_consumers(&relay);
+    let events = [noise("s", 1, 400_000)];
+    relay.publish(&events);
+    wait_until("the budget is used up", || relay.metric("socket_bytes", "") as usize > 7 * MIB);
+    thread::sleep(Duration::from_secs(4));
+    unreachable.iter().for_each(|stream| stream.reappear());
+    thread::scope(|scope| {
+        for mut stream in unreachable.into_iter().chain(paused) {
+            let events = &events;
+            scope.spawn(move || stream.expect(events));
+        }
+    });
+    assert_eq!(relay.metric("slow_consumers", ""), 0);
+}
+
+#[test]
+fn consumers_that_stay_stalled_are_reset_until_a_quarter_of_the_socket_budget_is_free() {
+    let relay = small_relay(|_| {});
+    let _absent = absent_consumers(&relay);
     relay.publish(&[noise("s", 1, 400_000)]);
     // This is shorter than the timeout that ends any connection without progress.
-    wait::wait_within(Duration::from_secs(75), "stalled consumers are reset", || {
-        relay.metric("slow_consumers", "") > 0
-    });
-    wait_until("a quarter of the budget is free again", || relay.metric("socket_bytes", "") as usize <= 6 * MIB);
+    wait::wait_within(Duration::from_secs(75), "consumers are reset", || relay.metric("slow_consumers", "") > 0);
+    wait_until("a quarter is free again", || relay.metric("socket_bytes", "") as usize <= 6 * MIB);
+    wait_until("the limit is logged", || relay.stderr().contains("AEP_BACKLOG_BYTES is reached"));
+    assert!(relay.metric("slow_consumers", "") < 30, "more connections were reset than necessary");
 }
 
 #[test]
@@ -155,9 +159,9 @@ fn sockets_that_the_relay_has_closed_still_count() {
         options.env("AEP_MAX_BODY", 512 << 10);
     });
     let mut stalled = Vec::new();
-    for round in 0..8 {
-        // Twelve sockets leave the budget half empty, so each is filled before its queue overflows.
-        stalled.extend((0..12).map(|_| Sse::narrow(&relay, &[])));
+    for round in 0..10 {
+        // Six sockets leave the budget more than half empty, so they are closed normally at first.
+        stalled.extend((0..6).map(|_| Sse::narrow(&relay, &[])));
         for seq in 0..4 {
             relay.publish(&[noise("s", 4 * round + seq, 300_000)]);
         }
@@ -165,10 +169,8 @@ fn sockets_that_the_relay_has_closed_still_count() {
         let held = kernel_bytes(&relay);
         assert!(held < 10 * MIB, "round {round}: the sockets hold {held} bytes");
     }
+    assert!(kernel_bytes(&relay) > MIB, "the first consumers can still read what they were sent");
     let _admitted: Vec<_> = (0..250).map(|_| Sse::subscribe(&relay, &[])).collect();
-    wait_until("closed sockets give their descriptors to new connections", || kernel_bytes(&relay) < 2 * MIB);
-    drop(stalled);
-    wait_until("the closed sockets are released", || relay.metric("socket_bytes", "") == 0);
 }
 
 #[test]

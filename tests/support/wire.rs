@@ -44,6 +44,12 @@ impl Wire {
         socket2::SockRef::from(&self.stream).attach_filter(&[drop_all]).unwrap();
     }
 
+    /// Undoes [`Wire::vanish`].
+    #[cfg(target_os = "linux")]
+    pub fn reappear(&self) {
+        socket2::SockRef::from(&self.stream).detach_filter().unwrap();
+    }
+
     /// The socket itself, for options, shutdown or a reader of one's own.
     pub fn stream(&self) -> &Transport {
         &self.stream

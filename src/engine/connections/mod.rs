@@ -69,8 +69,7 @@ impl Connections {
         self.all.insert(conn)
     }
 
-    /// Removes a connection, releases its queued blocks and subtracts it from all counts. The caller must pass it to
-    /// [`Connections::retire_socket`].
+    /// Removes a connection, releases its queued blocks and subtracts it from all counts.
     pub(in crate::engine) fn remove(&mut self, id: ConnId, resources: &mut CoreResources) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
         resources.opening.unread -= usize::from(!conn.flags.known);
@@ -83,6 +82,7 @@ impl Connections {
         conn.queue.clear(resources.output.blocks());
         resources.count_backlog(&conn, backlog);
         resources.count_receiving(&mut conn, 0, false);
+        self.retire_socket(&mut conn, resources);
         resources.process.release_priority(resources.global_id(id), resources.clock.now());
         Some(conn)
     }

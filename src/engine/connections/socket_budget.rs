@@ -24,9 +24,9 @@ use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
 /// The kernel memory that each socket may hold, however full the budget is. Less than this is never measured.
 pub(super) const SOCKET_BYTES_FREE: usize = 8 << 10;
 
-/// How long a peer that answers must accept nothing before it counts as not reading. TCP reopens a slow reader's window
-/// in large steps, which can be many seconds apart.
-const NOT_READING_TIME: Duration = Duration::from_secs(30);
+/// How long a socket must deliver nothing before it may be reset. A healthy peer can pause for many seconds: TCP reopens
+/// a slow reader's window in large steps, and backs off when a burst congests the network.
+const RESET_TIME: Duration = Duration::from_secs(30);
 
 /// One core's share of the budget.
 ///
@@ -90,21 +90,19 @@ impl SocketBudget {
         free.max(SOCKET_BYTES_FREE).saturating_sub(of.bytes())
     }
 
-    /// Returns whether a socket is worth resetting if its peer is gone: less than a quarter of the budget is free, and
-    /// the socket is stalled with more than half of an equal part among `sockets`.
+    /// Returns whether a socket is worth resetting: less than a quarter of the budget is free, and the socket has
+    /// long been stalled with more than half of an equal part among `sockets`.
     fn is_in_the_way(&self, of: SocketUse, sockets: usize, now: Now) -> bool {
         self.used > self.limit - self.limit / 4
             && of.bytes() > self.limit / 2 / sockets.max(1)
-            && of.is_stalled_for(READING_TIME, now)
+            && of.is_stalled_for(RESET_TIME, now)
     }
 
     /// Returns whether a socket must be reset to free its memory. `may_stall` protects a peer that still answers.
     pub(super) fn must_reset(&self, socket: &Socket, of: SocketUse, may_stall: bool, sockets: usize, now: Now) -> bool {
         // A Unix socket's output is already with its peer, so a reset would free nothing.
         self.is_in_the_way(of, sockets, now)
-            && socket.unanswered_time().is_some_and(|unanswered| {
-                unanswered >= READING_TIME || (!may_stall && of.is_stalled_for(NOT_READING_TIME, now))
-            })
+            && socket.unanswered_time().is_some_and(|unanswered| !may_stall || unanswered >= RESET_TIME)
     }
 }
 
@@ -143,7 +141,7 @@ mod tests {
                 write(&mut budget, &mut sockets[index % count], bytes, Now(1));
                 prop_assert!(budget.used() <= LIMIT + count * SOCKET_BYTES_FREE);
             }
-            let later = Now(1 + READING_TIME.as_millis() as u64);
+            let later = Now(1 + RESET_TIME.as_millis() as u64);
             for socket in &mut sockets {
                 socket.set_measured(socket.bytes() as u32, Now(1));
                 if budget.is_in_the_way(*socket, count, later) {

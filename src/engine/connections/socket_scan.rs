@@ -2,8 +2,8 @@
 //!
 //! A scan also resumes the writes that waited for the budget, and chooses the stalled sockets to reset.
 //!
-//! The kernel goes on sending a closed socket's output, which would then be counted nowhere. Such a socket is therefore
-//! only shut down, and keeps its descriptor until a scan finds it empty or the connection limit needs the descriptor.
+//! The kernel goes on sending a closed socket's output, which can no longer be measured. It counts until the kernel's
+//! timeout has passed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,11 +12,10 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::connection::Connection;
 use crate::engine::connection::socket_use::SocketUse;
 use crate::engine::connections::resources::CoreResources;
-use crate::engine::connections::socket_budget::SOCKET_BYTES_FREE;
+use crate::engine::connections::socket_budget::{SOCKET_BYTES_FREE, SocketBudget};
 use crate::engine::connections::{ConnectionMut, Connections};
-use crate::engine::service::ConnId;
-use crate::engine::socket::Socket;
-use crate::limits::{PEER_SILENCE_MAX, READING_TIME};
+use crate::engine::service::{ConnId, Ending};
+use crate::limits::PEER_SILENCE_MAX;
 
 /// Sockets examined per iteration: well under a millisecond.
 const SOCKETS_PER_TURN: usize = 512;
@@ -31,14 +30,15 @@ pub(super) struct SocketScan {
     next_at: Option<Deadline>,
     /// The budget's used bytes when the last scan ended.
     used_before: usize,
-    closed: VecDeque<(Socket, SocketUse)>,
+    /// What closed sockets held, and until when that counts. Oldest first.
+    closed: VecDeque<(Deadline, SocketUse)>,
+    closed_bytes: usize,
 }
 
 /// The state of the scan that is running.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct ScanProgress {
     next_slot: u32,
-    closed_left: usize,
     /// The sum of the measurements so far.
     held_bytes: usize,
 }
@@ -55,7 +55,7 @@ impl Connections {
         }
         let now = resources.clock.now();
         let at = *self.scan.next_at.get_or_insert(now.after(SCAN_INTERVAL));
-        let is_due = self.scan.progress.is_some() || is_large || at.is_due(now) || resources.draining;
+        let is_due = self.scan.progress.is_some() || is_large || at.is_due(now);
         let stalled = if is_due { self.continue_scan(resources, now) } else { Vec::new() };
         if let Some(at) = self.scan.next_at {
             resources.next_wakeup.note(if self.scan.progress.is_some() { Deadline(now.0) } else { at });
@@ -65,28 +65,30 @@ impl Connections {
 
     /// Makes sure that a scan follows soon, because a write waits for it.
     pub(super) fn request_scan(&mut self, now: Now) {
-        let pause = 1 + (self.slots() as usize + self.scan.closed.len()) / SOCKETS_PER_MS;
+        let pause = 1 + self.slots() as usize / SOCKETS_PER_MS;
         self.scan.schedule(Deadline(now.0 + pause as u64));
     }
 
-    /// Takes the socket of a removed connection. Returns it if it can be closed now.
-    pub(in crate::engine) fn retire_socket(
-        &mut self,
-        conn: Connection,
-        resources: &mut CoreResources,
-    ) -> Option<Socket> {
-        let Connection { mut socket, mut socket_use, flags, .. } = conn;
+    /// Accounts for the socket of a removed connection, which is about to be closed.
+    pub(super) fn retire_socket(&mut self, conn: &mut Connection, resources: &mut CoreResources) {
         let (now, budget) = (resources.clock.now(), &mut resources.socket_budget);
-        if flags.counted && !resources.draining && budget.measure(&socket, &mut socket_use, now) {
-            socket.shut_down();
-            resources.process.release_connection(resources.core);
-            self.scan.closed.push_back((socket, socket_use));
-            self.scan.schedule(now.after(SCAN_INTERVAL));
-            resources.next_wakeup.note(now.after(SCAN_INTERVAL));
-            return None;
+        if !budget.measure(&conn.socket, &mut conn.socket_use, now) {
+            return budget.release(&mut conn.socket_use);
         }
-        budget.release(&mut socket_use);
-        Some(socket)
+        let is_given_up =
+            matches!(conn.close_state.ending(), Some(Ending::SlowConsumer | Ending::Silent | Ending::Timeout));
+        // A Unix socket's output is already with its peer, so a reset would free nothing.
+        if is_given_up && budget.is_tight() && conn.socket.unanswered_time().is_some() {
+            conn.socket.reset_on_close();
+            return budget.release(&mut conn.socket_use);
+        }
+        if conn.flags.may_stall {
+            conn.socket.set_stall_timeout(Some(PEER_SILENCE_MAX));
+        }
+        self.scan.closed_bytes += conn.socket_use.bytes();
+        self.scan.closed.push_back((now.after(PEER_SILENCE_MAX), std::mem::take(&mut conn.socket_use)));
+        self.scan.schedule(now.after(SCAN_INTERVAL));
+        resources.next_wakeup.note(now.after(SCAN_INTERVAL));
     }
 
     #[inline(never)]
@@ -94,21 +96,19 @@ impl Connections {
         let mut progress = self.scan.progress.take().unwrap_or_else(|| {
             self.scan.next_at = None;
             resources.socket_budget.update_limit(&resources.process);
-            ScanProgress { closed_left: self.scan.closed.len(), ..ScanProgress::default() }
+            self.scan.expire_closed(&mut resources.socket_budget, now);
+            ScanProgress { next_slot: 0, held_bytes: self.scan.closed_bytes }
         });
         let mut stalled = Vec::new();
         for _ in 0..SOCKETS_PER_TURN {
-            if progress.closed_left > 0 {
-                progress.closed_left -= 1;
-                progress.held_bytes += self.scan_closed(resources, now);
-            } else if progress.next_slot < self.slots() {
+            if progress.next_slot < self.slots() {
                 let id = self.in_slot(progress.next_slot);
                 progress.next_slot += 1;
                 progress.held_bytes += id.map_or(0, |id| self.scan_open(id, resources, now, &mut stalled));
             } else {
                 self.scan.used_before = resources.socket_budget.used();
                 resources.feature_metrics.socket_bytes.set(progress.held_bytes as u64);
-                if progress.held_bytes > 0 || !self.scan.closed.is_empty() {
+                if progress.held_bytes > 0 {
                     self.scan.schedule(now.after(SCAN_INTERVAL));
                 }
                 return stalled;
@@ -121,7 +121,7 @@ impl Connections {
 
     /// Measures an open connection's socket and acts on the result. Returns the bytes that it still holds.
     fn scan_open(&mut self, id: ConnId, resources: &mut CoreResources, now: Now, stalled: &mut Vec<ConnId>) -> usize {
-        let sockets = self.len() + self.scan.closed.len();
+        let sockets = self.len();
         let Some(conn) = self.all.get_mut(id) else { return 0 };
         let budget = &mut resources.socket_budget;
         let holds_memory = budget.measure(&conn.socket, &mut conn.socket_use, now);
@@ -143,30 +143,17 @@ impl Connections {
         }
         held_bytes
     }
-
-    /// Measures the next closed socket, and drops it if it is empty or must give way. Returns the bytes that it still
-    /// holds.
-    fn scan_closed(&mut self, resources: &mut CoreResources, now: Now) -> usize {
-        let sockets = self.len() + self.scan.closed.len();
-        let Some((socket, mut socket_use)) = self.scan.closed.pop_front() else { return 0 };
-        let has_descriptor =
-            self.scan.closed.len() < resources.process.unused_connections() / resources.process.cores();
-        let budget = &mut resources.socket_budget;
-        if !resources.draining && budget.measure(&socket, &mut socket_use, now) {
-            let timeout = if has_descriptor { PEER_SILENCE_MAX } else { READING_TIME };
-            if socket_use.is_stalled_for(timeout, now) || budget.must_reset(&socket, socket_use, false, sockets, now) {
-                socket.reset_on_close();
-            } else if has_descriptor || !socket_use.has_delivered() {
-                self.scan.closed.push_back((socket, socket_use));
-                return socket_use.bytes();
-            }
-        }
-        budget.release(&mut socket_use);
-        0
-    }
 }
 
 impl SocketScan {
+    /// Stops counting the closed sockets that the kernel has given up by now.
+    fn expire_closed(&mut self, budget: &mut SocketBudget, now: Now) {
+        while let Some((_, mut socket_use)) = self.closed.pop_front_if(|(until, _)| until.is_due(now)) {
+            self.closed_bytes -= socket_use.bytes();
+            budget.release(&mut socket_use);
+        }
+    }
+
     /// Requests a scan no later than `at`.
     fn schedule(&mut self, at: Deadline) {
         self.next_at = Some(self.next_at.map_or(at, |before| before.min(at)));

@@ -195,13 +195,12 @@ impl<S: Service> ServiceHost<S> {
             }
             resources.metrics.endings.increment(ending);
             resources.log.end(resources.core, id, &conn, ending, &who);
-            let flags = conn.flags;
-            match self.context.connections.retire_socket(conn, resources) {
-                Some(socket) if flags.counted => self.closing.push(socket, resources),
-                Some(socket) => socket.close(),
-                None => {}
+            if conn.flags.counted {
+                self.closing.push(conn.socket, resources);
+            } else {
+                conn.socket.close();
             }
-            if flags.known {
+            if conn.flags.known {
                 self.call(|service, context| service.on_gone(context, id, ending));
             }
         }
