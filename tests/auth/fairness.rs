@@ -198,6 +198,19 @@ fn a_replay_that_the_heavy_tokens_removal_overtakes_gets_a_gap() {
 }
 
 #[test]
+fn a_cursor_gets_a_gap_for_the_heavy_tokens_loss_before_a_restart() {
+    let server = start("history = true\nhistory-bytes = '4MiB'", 2);
+    ask_question(&server, LIGHT);
+    let cursor = server.ask(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    post_large(&server, HEAVY, 1..60, 1);
+    // The first restart may still finish a removal. With the higher limit, the second removes nothing.
+    let settings = "history = true\nhistory-bytes = '64MiB'";
+    let server = restart(restart(server, settings), settings);
+    let target = query("GET /stream", &[("cursor", &cursor)]);
+    assert_eq!(CursorStream::accept(server.send(LIGHT, &target, &[], "")).replay().gaps.len(), 1);
+}
+
+#[test]
 fn a_reload_changes_the_rates_of_open_connections() {
     let server = start("", 2);
     let mut ws = server.socket(&user("ann"), "a");

@@ -46,7 +46,7 @@ pub(super) enum ThinningStage {
 pub(crate) struct ThinnedRange {
     /// No session has lost an event with a higher arrival number.
     pub(crate) until: u64,
-    /// Rises whenever a session loses events in this way.
+    /// Rises whenever a session loses events in this way. It is 0 only if expiry explains all losses.
     pub(crate) version: u64,
 }
 
@@ -58,6 +58,7 @@ impl HistoryDatabase {
     pub(super) fn load_thinning(&mut self) -> rusqlite::Result<()> {
         let select = "SELECT coalesce(max(removed_arrival), 0) FROM session WHERE removed_arrival > 0";
         self.thinned.until = self.connection.query_row(select, [], |row| unsigned(row, 0))?;
+        self.thinned.version = self.thinned.version.max(u64::from(self.thinned.until > self.bounds.removed));
         let segment = self.connection.query_row("SELECT segment FROM thinning", [], |row| unsigned(row, 0));
         let segment = segment.optional()?.filter(|segment| self.segments.contains_key(segment));
         let emptying = self.connection.table_exists(None, "old_event")?.then_some(ThinningStage::Emptying);
