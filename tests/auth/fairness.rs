@@ -211,6 +211,34 @@ fn a_cursor_gets_a_gap_for_the_heavy_tokens_loss_before_a_restart() {
 }
 
 #[test]
+fn a_replay_that_began_with_a_gap_gets_another_when_a_removal_overtakes_it() {
+    let server = start("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
+    ask_question(&server, LIGHT);
+    let cursor = server.ask(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    post_large(&server, HEAVY, 1..170, 1);
+    let (target, bearer) = (query("/stream", &[("cursor", &cursor)]), format!("Bearer {LIGHT}"));
+    let mut http = Http::connect_narrow(&server.relay);
+    http.send(request("GET", &target, &[("Authorization", &bearer)], b""));
+    let mut stream = CursorStream::accept(http);
+    let mut next_event = || {
+        let mut has_gap = false;
+        loop {
+            match stream.message().unwrap() {
+                Received::Event(event) => {
+                    return (has_gap, serde_json::from_str::<Value>(&event).unwrap()["seq"].as_u64().unwrap());
+                }
+                other => has_gap |= matches!(other, Received::Notice(name, _) if name == "gap"),
+            }
+        }
+    };
+    let (has_gap, first) = next_event();
+    assert!(has_gap);
+    post_large(&server, HEAVY, 170..280, 1);
+    let jump = (first + 1..170).map(|expected| (expected, next_event())).find(|(expected, (_, seq))| seq != expected);
+    assert!(matches!(jump, Some((_, (true, _)))), "{jump:?}");
+}
+
+#[test]
 fn a_reload_changes_the_rates_of_open_connections() {
     let server = start("", 2);
     let mut ws = server.socket(&user("ann"), "a");

@@ -88,10 +88,17 @@ impl RoundVisitor<'_, '_> {
             if notices == GapNotices::BySession {
                 self.report_each_session(&check, horizon.removed)?;
             } else {
-                check.known_losses(&mut |_, facts| {
+                // Thinning does not go in order of arrival, so an earlier page's notice covers no later removal.
+                let reported = self.round.reported;
+                if horizon.thinnings > 0 && self.round.checked > 0 {
+                    self.round.reported = 0;
+                }
+                let checked = check.known_losses(&mut |_, facts| {
                     self.report(None, facts.marks.evicted_arrival());
                     self.round.reported < horizon.known()
-                })?;
+                });
+                self.round.reported = self.round.reported.max(reported);
+                checked?;
             }
             self.round.checked = horizon.version();
         }
