@@ -183,7 +183,11 @@ impl ClientGuard {
         };
         token.principal.usage.try_charge(events, body.len(), out.now()).map_err(|at| {
             Denial::over_limit(
-                "AEP_PRINCIPAL_RATE: this token or JWT subject is publishing too fast; retry later",
+                if token.principal.usage.is_over_byte_rate(out.now()) {
+                    "AEP_PRINCIPAL_BYTE_RATE: this token or JWT subject is publishing too many bytes; retry later"
+                } else {
+                    "AEP_PRINCIPAL_RATE: this token or JWT subject is publishing too fast; retry later"
+                },
                 at.0 - out.now().0,
             )
         })

@@ -239,6 +239,18 @@ fn a_replay_that_began_with_a_gap_gets_another_when_a_removal_overtakes_it() {
 }
 
 #[test]
+fn a_refusal_names_the_rate_that_was_exceeded() {
+    for (setting, name) in
+        [("principal-rate", "AEP_PRINCIPAL_RATE"), ("principal-byte-rate", "AEP_PRINCIPAL_BYTE_RATE")]
+    {
+        let server = start(&format!("{setting} = 1"), 1);
+        post(&server, HEAVY, &numbered("t", 1..600));
+        let refusal = server.ask(HEAVY, "POST /events", &event("s", 1).build()).text();
+        assert!(refusal.contains(name), "{refusal}");
+    }
+}
+
+#[test]
 fn a_reload_changes_the_rates_of_open_connections() {
     let server = start("", 2);
     let mut ws = server.socket(&user("ann"), "a");

@@ -87,6 +87,11 @@ impl PrincipalUsage {
         Ok(())
     }
 
+    /// Returns whether the byte rate allows nothing now.
+    pub(crate) fn is_over_byte_rate(&self, now: Now) -> bool {
+        self.byte_rate.closed_until(now).is_some()
+    }
+
     /// Charges one event unconditionally. Returns the time until which it must wait, or `None` if it may proceed.
     pub(crate) fn charge(&self, bytes: usize, now: Now) -> Option<Deadline> {
         self.count_published(1, bytes);
