@@ -380,8 +380,12 @@ export class RelayClient {
     const parse = sseParser(({ id, event, data }) => {
       if (download.signal.aborted) return;
       try {
-        if (data && !event) this.#deliver(JSON.parse(data), data);
-        else if (event === "gap" || event === "dropped") this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
+        if (data && !event) {
+          const message = JSON.parse(data);
+          // A command from before the download may be waiting for this event.
+          for (const listener of this.#listeners) listener(message);
+          this.#deliver(message, data);
+        } else if (event === "gap" || event === "dropped") this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
       } catch (error) {
         // As on the WebSocket, an error in the page's handler does not end the stream.
         setTimeout(() => {

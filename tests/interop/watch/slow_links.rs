@@ -50,13 +50,19 @@ fn the_client_receives_a_large_event_and_sends_commands_meanwhile(program: &Path
     let mut page = connected_dashboard(program, &relay, &wire);
     wire.throttle(SLOW);
     let large = event("s", 1).text("pad", &"é".repeat(1_000_000)).build();
-    relay.publish(&[event("s", 0).build(), large, event("s", 2).build()]);
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.text(event("s", 0).build());
+    agent.sync();
+    // This command's acknowledgement follows the large event, so only the download brings it.
+    page.evaluate("client.command({ type: 'control.pause', session: 's' }, { timeoutMs: 300000 }).then(({ state }) => (window.early = state)); 0");
+    let command = agent.json();
+    agent.text(large);
+    agent.text(event("s", 2).kind("control.accepted").text("cause", command["id"].as_str().unwrap()).build());
     page.wait(
         "the download",
         "statuses.filter((one) => one === 'timeout').length === 2 && client.status.state === 'replaying'",
     );
 
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
     agent.text(event("other", 0).build());
     agent.sync();
     page.evaluate(
@@ -70,8 +76,9 @@ fn the_client_receives_a_large_event_and_sends_commands_meanwhile(program: &Path
     );
 
     page.wait("the client is live", "client.status.state === 'live'");
-    let received = "[shown.filter((name) => name.startsWith('s:')), shown.length - new Set(shown).size, gaps]";
+    let received = "[shown.filter((name) => /^s:[0-9]/.test(name)), shown.length - new Set(shown).size, gaps]";
     assert_eq!(page.evaluate(received), json!([["s:0", "s:1", "s:2"], 0, 0]));
+    assert_eq!(page.evaluate("window.early ?? 'waiting'"), "accepted");
 }
 
 fn the_client_resumes_and_reads_history_after_silence(program: &Path) {
