@@ -100,21 +100,44 @@ fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) 
 
 /// Publishes `events`, retrying connection failures and temporary refusals.
 fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkError> {
+    retry(RETRY_TIME, || link.publish(events, kind))
+}
+
+/// Repeats `request` until it succeeds, is refused for good, or fails more than `retry_time` after its first failure.
+fn retry(retry_time: Duration, mut request: impl FnMut() -> Result<String, LinkError>) -> Result<(), LinkError> {
     let mut first_failure = None;
     let mut backoff = Backoff::default();
     loop {
-        let error = match link.publish(events, kind) {
+        let error = match request() {
             Ok(_) => return Ok(()),
             Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => return Err(LinkError::Refused(refusal)),
             Err(error) => error,
         };
         let failing_since = first_failure.get_or_insert_with(|| {
-            notice(&format!("{error}; trying again for up to {RETRY_TIME:?}"));
+            notice(&format!("{error}; trying again for up to {retry_time:?}"));
             Instant::now()
         });
-        if failing_since.elapsed() > RETRY_TIME {
+        if failing_since.elapsed() > retry_time {
             return Err(error);
         }
         backoff.pause(if let LinkError::Refused(refusal) = error { refusal.retry_after } else { None });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_that_exceeds_the_retry_time_is_retried_once() {
+        let retry_time = Duration::from_millis(500);
+        let mut requests = 0;
+        let result = retry(retry_time, || {
+            requests += 1;
+            thread::sleep(retry_time + Duration::from_millis(1));
+            Err(LinkError::Failed("timeout".to_owned()))
+        });
+        assert!(result.is_err());
+        assert_eq!(requests, 2);
     }
 }
