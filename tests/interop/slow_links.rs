@@ -125,13 +125,19 @@ fn the_worker_resumes_after_silence() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/worker.py");
     let worker = ClientProcess::start(tool::command(python, &relay).arg(script), wire.address);
     wait_until("the worker subscribes", || relay.get("/aep/api/subscriptions").json().to_string().contains("tasks"));
-    wire.silence();
-    let envelope = |kind: &str| {
-        json!({"aep_version": "0.1", "id": kind, "type": kind, "source": "agent:test",
-               "created_at": "2026-01-01T00:00:00Z", "payload": {"do": "sweep"}})
+    let submit = |task: &str| {
+        let envelope = |kind: &str| {
+            json!({"aep_version": "0.1", "id": format!("{kind}-{task}"), "type": kind, "source": "agent:test",
+                   "created_at": "2026-01-01T00:00:00Z", "payload": {"do": task}})
+        };
+        let body = format!("{}\n{}", envelope("session.opened"), envelope("task.submitted"));
+        relay.request("POST", "/aep/events", &[("content-type", "application/x-ndjson")], body.as_bytes());
     };
-    let body = format!("{}\n{}", envelope("session.opened"), envelope("task.submitted"));
-    relay.request("POST", "/aep/events", &[("content-type", "application/x-ndjson")], body.as_bytes());
+    // The worker reads its stream only after the response to its subscription, which must therefore not be lost.
+    submit("dust");
+    worker.expect("working on: dust", RECOVERY);
+    wire.silence();
+    submit("sweep");
     // The task's ack timeout is 30 seconds.
     worker.expect("working on: sweep", Duration::from_secs(30));
 }
