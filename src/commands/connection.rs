@@ -20,6 +20,13 @@ pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The connection fails after this many unanswered probes, which is after 15 seconds of silence.
 const KEEPALIVE_PROBES: u32 = 4;
+/// The kernel sends no probes while data is undelivered, so that needs a timeout of the same length.
+const DELIVERY_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_mul(KEEPALIVE_PROBES + 1);
+
+/// A busy relay may pause a request that has more bytes than this, by default for up to 30 seconds.
+const UNPAUSED_BYTES_MAX: usize = 16 << 10;
+/// Replaces [`DELIVERY_TIMEOUT`] for such a request, because the kernel also applies it to a peer that does not read.
+const UPLOAD_DELIVERY_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Ignores the error with which macOS refuses to set an option once the peer has closed the socket. Its remaining input
 /// can still be read, and no call on it blocks.
@@ -57,15 +64,19 @@ pub(super) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Re
     let socket = SockRef::from(&stream);
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
     ignore_closed(socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES)))?;
-    // Some emulators and sandboxes lack these options. The read and write timeouts still apply there.
+    set_delivery_timeout(&stream, DELIVERY_TIMEOUT);
+    // Otherwise a write returns with megabytes unsent, and their transfer counts as waiting for the response.
     #[cfg(target_os = "linux")]
-    let _unsupported = (
-        // The kernel sends no probes while data is unacknowledged, so that needs the same limit.
-        socket.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL * (KEEPALIVE_PROBES + 1))),
-        // Otherwise a write returns with megabytes unsent, and their transfer counts as waiting for the response.
-        socket.set_tcp_notsent_lowat(32 << 10),
-    );
+    let _unsupported = socket.set_tcp_notsent_lowat(32 << 10);
     Ok(stream)
+}
+
+/// Makes the kernel fail the connection if its peer accepts no data for `timeout`. Unix sockets, other systems and
+/// some sandboxes lack this option. The read and write timeouts still apply there.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+fn set_delivery_timeout(stream: &TcpStream, timeout: Duration) {
+    #[cfg(target_os = "linux")]
+    let _unsupported = SockRef::from(stream).set_tcp_user_timeout(Some(timeout));
 }
 
 /// Connects an HTTP client to the request's host, or to a Unix socket whatever the host.
@@ -78,6 +89,8 @@ pub(super) struct SocketConnector {
 pub(super) struct SocketTransport {
     stream: TcpStream,
     buffers: LazyBuffers,
+    /// The bytes of the current request that have been written.
+    request_bytes: usize,
 }
 
 impl<In: Transport> Connector<In> for SocketConnector {
@@ -90,7 +103,7 @@ impl<In: Transport> Connector<In> for SocketConnector {
                 .map_err(|error| transport_error(error, details.timeout))?,
         };
         let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(SocketTransport { stream, buffers }))
+        Ok(Some(SocketTransport { stream, buffers, request_bytes: 0 }))
     }
 }
 
@@ -101,6 +114,10 @@ impl Transport for SocketTransport {
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         ignore_closed(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
+        if self.request_bytes <= UNPAUSED_BYTES_MAX && self.request_bytes + amount > UNPAUSED_BYTES_MAX {
+            set_delivery_timeout(&self.stream, UPLOAD_DELIVERY_TIMEOUT);
+        }
+        self.request_bytes += amount;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
         self.stream.write_all(output).map_err(|error| transport_error(error, timeout.for_write()))
     }
@@ -119,6 +136,9 @@ impl Transport for SocketTransport {
 
     /// Returns whether the connection can carry another request: it has not ended, and has no unread input.
     fn is_open(&mut self) -> bool {
+        if std::mem::take(&mut self.request_bytes) > UNPAUSED_BYTES_MAX {
+            set_delivery_timeout(&self.stream, DELIVERY_TIMEOUT);
+        }
         self.stream.set_nonblocking(true).is_ok()
             && self.stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
             && self.stream.set_nonblocking(false).is_ok()

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -82,6 +82,7 @@ fn clients_leave_a_silent_link_and_keep_a_slow_or_idle_one() {
         scope.spawn(|| tail_resumes_after_silence(&[]));
         scope.spawn(|| tail_resumes_after_silence(&["--ws"]));
         scope.spawn(tail_receives_an_event_that_takes_longer_than_a_ping_may);
+        scope.spawn(pub_waits_while_its_upload_is_paused);
         scope.spawn(send_fails_before_its_wait_is_over);
         scope.spawn(the_worker_resumes_after_silence);
     });
@@ -105,6 +106,21 @@ fn tail_receives_an_event_that_takes_longer_than_a_ping_may() {
     relay.publish(&[event("s", 1).id("large").text("pad", &"x".repeat(2_000_000)).build()]);
     tail.expect("large", RECOVERY);
     assert!(!tail.log().contains("disconnected"));
+}
+
+/// A busy relay pauses an upload for longer than a vanished peer may be silent.
+fn pub_waits_while_its_upload_is_paused() {
+    let (_relay, wire) = relay_with_wire();
+    let file = scratch("paused.json");
+    fs::write(&file, event("s", 0).text("pad", &"x".repeat(7_000_000)).build()).unwrap();
+    wire.set_stalled(true);
+    let mut publisher = ClientProcess::command(&["pub", file.to_str().unwrap()], wire.address);
+    wait_until("the upload begins", || wire.has_connected());
+    let paused = Instant::now();
+    wait_within(RECOVERY, "the pause is over", || paused.elapsed() > Duration::from_secs(20));
+    wire.set_stalled(false);
+    assert!(publisher.child.wait().unwrap().success());
+    assert_eq!(publisher.log(), "");
 }
 
 fn send_fails_before_its_wait_is_over() {
@@ -164,7 +180,9 @@ fn lose_the_network() {
     // No packet fits in this queue.
     expect_success(Command::new("tc").args("qdisc add dev lo root tbf rate 8bit burst 1 limit 1".split(' ')));
     // Their read timeouts are longer than this.
-    wait_within(Duration::from_secs(30), "each command reports the failure", || {
-        [&tail, &notify, &publisher].iter().all(|client| client.log().contains("trying again"))
+    wait_within(Duration::from_secs(30), "each subscriber reports the failure", || {
+        [&tail, &notify].iter().all(|client| client.log().contains("trying again"))
     });
+    // An upload fails 20 seconds after them. Its write timeout would take 45.
+    publisher.expect("trying again", Duration::from_secs(35));
 }
