@@ -113,6 +113,8 @@ pub(crate) struct HistoryDatabase {
     unchecked_bytes: u64,
     /// The bytes in use at that check.
     checked_size: u64,
+    /// The bytes of events that have been copied or measured since that check began.
+    work_bytes: u64,
     unindexed: HashMap<Arc<str>, UnindexedSession>,
     /// The keys of `unindexed`, by the arrival number that added each.
     index_queue: BTreeMap<u64, Arc<str>>,
@@ -215,6 +217,7 @@ impl HistoryDatabase {
             index_queue: BTreeMap::new(),
             open_bytes: 0,
             checked_size: 0,
+            work_bytes: 0,
             labels: LabelTable::default(),
             chunk: ArrivalChunk::new(0),
             unsaved_zones: BTreeMap::new(),

@@ -38,6 +38,7 @@ impl HistoryDatabase {
                 .execute(&format!("UPDATE segment SET is_measured = 1 WHERE first_arrival = {first}"), [])?;
             Ok(database.measure(first)?)
         })?;
+        self.work_bytes = self.work_bytes.saturating_add(self.measured_bytes(first)?.unwrap_or(0));
         Ok(true)
     }
 

@@ -17,6 +17,7 @@ use std::collections::hash_map::Entry;
 use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
+use super::append::ROW_BYTES;
 use super::by_recency::ZONE_ARRIVALS;
 use super::checksum::ERASED_SUM;
 use super::rows::{HistoryResult, RemovalCause, RemovedAmount, select_sessions, unsigned};
@@ -157,9 +158,11 @@ impl HistoryDatabase {
         let is_merged = !self.connection.table_exists(None, "new_event")?;
         let merged_into = previous.filter(|_| is_merged);
         let table = format!("event_{segment}");
-        let Some(&(last, _)) = self.step_of_rows(&table, next)?.last().filter(|_| next < i64::MAX) else {
+        let step = self.step_of_rows(&table, next)?;
+        let Some(&(last, _)) = step.last().filter(|_| next < i64::MAX) else {
             return self.replace_segment(segment, merged_into).map(|()| RemovedAmount::default());
         };
+        self.work_bytes += step.iter().map(|(_, amount)| ROW_BYTES + amount.bytes).sum::<u64>();
         // This is the rule of `lost_until`.
         let lost = format!(
             "arrival <= coalesce((SELECT removed_arrival FROM session WHERE id = {table}.session), {})",

@@ -7,6 +7,9 @@ use super::schema::PAGE_BYTES;
 
 /// About how many bytes one step rewrites.
 pub(super) const STEP_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
+/// Publishers wait while at most this many bytes are copied or measured for each byte that they have written. Neither
+/// frees space, and one removal can need them for most of the history.
+const WORK_RATIO: u64 = 64;
 
 impl HistoryDatabase {
     /// Returns the size of the database file, and the bytes of it that are in use.
@@ -25,7 +28,9 @@ impl HistoryDatabase {
         }
         if self.unchecked_bytes >= self.limits.segment_bytes() / 16 {
             let allowed = self.limits.used_bytes().max(self.checked_size);
-            while self.size()?.1 > allowed && self.free_some()? {}
+            let work_max = WORK_RATIO.saturating_mul(self.unchecked_bytes);
+            self.work_bytes = 0;
+            while self.size()?.1 > allowed && self.work_bytes < work_max && self.free_some()? {}
             self.checked_size = allowed.min(self.size()?.1);
             self.unchecked_bytes = 0;
         }

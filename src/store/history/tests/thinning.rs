@@ -126,3 +126,21 @@ fn an_erasure_at_any_step_of_thinning_leaves_no_copy_in_the_files() {
         assert!(memchr::memmem::find(&directory.contents(), b"secret").is_none(), "after {} steps", steps / 2);
     }
 }
+
+#[test]
+fn a_flood_after_a_trickle_does_not_make_one_write_wait_for_all_copies() {
+    let limits = RetentionLimits { bytes: 8 << 20, ..SMALL };
+    let (mut database, mut most) = (HistoryDatabase::in_memory(limits), 0);
+    // Each old segment has a few bytes of principal 1 among the events of three others.
+    for number in 0..500 {
+        publish(&mut database, [("b", 2), ("c", 3), ("d", 4)][number % 3], 8000, 0);
+        publish(&mut database, SESSIONS[0], 10, 0);
+    }
+    for _ in 0..600 {
+        let before = database.thinned().until;
+        publish(&mut database, SESSIONS[0], 8000, 0);
+        most = most.max(database.thinned().until - before);
+        assert!(database.size().unwrap().1 <= limits.file_bytes() + limits.bytes / 32);
+    }
+    assert!(database.thinned().until > 1000 && most < 400, "one write waited for a copy of {most} events");
+}
