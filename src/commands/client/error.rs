@@ -6,6 +6,8 @@ use std::time::Duration;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
 
+const TIMEOUT: &str = "timed out waiting for the relay";
+
 /// Why a request failed.
 #[derive(Debug)]
 pub(in crate::commands) enum LinkError {
@@ -74,6 +76,15 @@ impl fmt::Display for RelayRefusal {
 }
 
 impl LinkError {
+    /// Describes an open connection on which nothing has arrived for too long.
+    pub(super) fn timeout() -> Self {
+        Self::Failed(TIMEOUT.to_owned())
+    }
+
+    pub(super) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Failed(why) if why == TIMEOUT)
+    }
+
     /// Describes a failure to connect to `url` or to read its response.
     pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
         if reason.to_string().contains("CaUsedAsEndEntity") {

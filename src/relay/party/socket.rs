@@ -306,7 +306,11 @@ impl Relay {
     pub(in crate::relay) fn report_unpublished(&self, conn: ConnId) {
         self.metrics.rejected.increment(RejectionCode::RateLimited);
         let conn = ConnName(self.core, conn);
-        warn!(%conn, "event not published: the publisher disconnected while being rate-limited by AEP_PRINCIPAL_RATE");
+        warn!(
+            %conn,
+            "event not published: the publisher disconnected while being rate-limited by \
+             AEP_PRINCIPAL_RATE or AEP_PRINCIPAL_BYTE_RATE"
+        );
     }
 }
 

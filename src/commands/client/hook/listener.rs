@@ -65,8 +65,11 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             continue;
         };
         let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
-        let lost = *listener.lost.get_or_insert_with(Instant::now);
-        let is_over = is_final || lost.elapsed() > RECONNECT_TIME.max(command.timeout);
+        let (lost, went_silent) = *listener
+            .lost
+            .get_or_insert_with(|| (Instant::now(), error.downcast_ref().is_some_and(LinkError::is_timeout)));
+        // A silent link says nothing about the relay, so questions last until their own wait ends.
+        let is_over = is_final || (!went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout));
         let mut session = files.lock(false)?;
         // A hook whose question has not been published does not wait for the relay to return.
         let failed = session.questions().iter().filter(|open| {
@@ -126,8 +129,8 @@ struct AnswerListener<'a> {
     commands: VecDeque<String>,
     /// The source and id of recent commands, each with its acknowledgement.
     acks: VecDeque<([String; 2], String)>,
-    /// When the connection was lost.
-    lost: Option<Instant>,
+    /// When the connection was lost, and whether it went silent rather than ended.
+    lost: Option<(Instant, bool)>,
 }
 
 impl AnswerListener<'_> {
