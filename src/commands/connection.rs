@@ -46,12 +46,12 @@ pub(super) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
     Ok(OwnedFd::from(socket).into())
 }
 
-/// Connects to the first reachable address. The addresses share `timeout`, but each gets at least half of it.
+/// Connects to the first reachable address. The addresses share `timeout` equally.
 ///
 /// The kernel fails the connection when its peer has vanished. That needs no help from the relay, and never mistakes a
 /// relay that takes long to respond for a dead link.
 pub(super) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
-    let share = timeout.div_f64(addresses.len().clamp(1, 2) as f64).max(Duration::from_millis(1));
+    let share = timeout.div_f64(addresses.len().max(1) as f64).max(Duration::from_millis(1));
     let mut connected = Err(io::Error::other("the host name does not resolve"));
     for address in addresses {
         connected = TcpStream::connect_timeout(address, share);

@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
 
-const TIMEOUT: &str = "timed out waiting for the relay";
-
 /// Why a request failed.
 #[derive(Debug)]
 pub(in crate::commands) enum LinkError {
     /// The relay is unreachable, the connection failed or the response is unusable.
     Failed(String),
+    /// An open WebSocket has been silent for too long.
+    Timeout(String),
     Refused(RelayRefusal),
 }
 
@@ -76,15 +76,6 @@ impl fmt::Display for RelayRefusal {
 }
 
 impl LinkError {
-    /// Describes an open connection on which nothing has arrived for too long.
-    pub(super) fn timeout() -> Self {
-        Self::Failed(TIMEOUT.to_owned())
-    }
-
-    pub(super) fn is_timeout(&self) -> bool {
-        matches!(self, Self::Failed(why) if why == TIMEOUT)
-    }
-
     /// Describes a failure to connect to `url` or to read its response.
     pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
         if reason.to_string().contains("CaUsedAsEndEntity") {
@@ -104,7 +95,7 @@ impl LinkError {
 impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Failed(why) => f.write_str(why),
+            Self::Failed(why) | Self::Timeout(why) => f.write_str(why),
             Self::Refused(refusal) => write!(f, "the relay refused the request: {refusal}"),
         }
     }

@@ -275,7 +275,7 @@ fn resolve(uri: &Uri, port: u16) -> io::Result<Vec<SocketAddr>> {
 fn connection_error(error: &Error) -> LinkError {
     LinkError::Failed(match error {
         Error::Io(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-            return LinkError::timeout();
+            return LinkError::Timeout("timed out waiting for the relay".to_owned());
         }
         Error::ConnectionClosed => "the relay closed the connection".to_owned(),
         error => format!("the connection failed: {error}"),

@@ -24,8 +24,8 @@ use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
 /// The kernel memory that each socket may hold, however full the budget is. Less than this is never measured.
 pub(super) const SOCKET_BYTES_FREE: usize = 8 << 10;
 
-/// How long a socket must deliver nothing before it may be reset. A healthy peer can pause for many seconds: TCP reopens
-/// a slow reader's window in large steps, and backs off when a burst congests the network.
+/// How long a socket must deliver nothing before it may be reset. A healthy peer can pause for many seconds: TCP
+/// reopens a slow reader's window in large steps, and backs off when a burst congests the network.
 const RESET_TIME: Duration = Duration::from_secs(30);
 
 /// One core's share of the budget.

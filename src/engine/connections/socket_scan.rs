@@ -75,8 +75,9 @@ impl Connections {
         if !budget.measure(&conn.socket, &mut conn.socket_use, now) {
             return budget.release(&mut conn.socket_use);
         }
+        let ending = conn.close_state.ending();
         let is_given_up =
-            matches!(conn.close_state.ending(), Some(Ending::SlowConsumer | Ending::Silent | Ending::Timeout));
+            matches!(ending, Some(Ending::Peer | Ending::SlowConsumer | Ending::Silent | Ending::Timeout));
         // A Unix socket's output is already with its peer, so a reset would free nothing.
         if is_given_up && budget.is_tight() && conn.socket.unanswered_time().is_some() {
             conn.socket.reset_on_close();

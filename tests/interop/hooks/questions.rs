@@ -237,6 +237,15 @@ fn a_question_can_be_answered_after_its_link_has_gone_silent() {
 
 #[test]
 fn a_question_stays_open_while_the_network_is_down() {
+    answer_after_an_outage(false);
+}
+
+#[test]
+fn a_question_stays_open_if_another_is_asked_while_the_network_is_down() {
+    answer_after_an_outage(true);
+}
+
+fn answer_after_an_outage(asks_again: bool) {
     let setup = Setup::new("codex");
     let wire = crate::wire::Wire::to(setup.relay.address());
     let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address)]);
@@ -245,7 +254,10 @@ fn a_question_stays_open_while_the_network_is_down() {
     let claimant = || listeners().into_iter().find(|one| one["sessions"][0] == "s");
     let first = claimant().unwrap();
     // The listener notices the silence, and its first attempt to reconnect times out too.
-    wire.stalled_during(|| std::thread::sleep(std::time::Duration::from_secs(22)));
+    wire.stalled_during(|| {
+        let _second = asks_again.then(|| setup.start(&permission("pwd"), &[&format!("--url=http://{}", wire.address)]));
+        std::thread::sleep(std::time::Duration::from_secs(22));
+    });
     wait_until("only a new connection claims the session", || claimant().is_some_and(|one| one != first));
     setup.answer(&question, &json!({"option": "allow"}));
     assert_eq!(hook.output()["decision"]["behavior"], "allow");

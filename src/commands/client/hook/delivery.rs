@@ -53,7 +53,7 @@ impl BacklogDelivery<'_> {
         // does not count, because a proxy may never forward this path.
         let is_down = || match self.link.get("/healthz") {
             Ok(_) => false,
-            Err(LinkError::Failed(_)) => true,
+            Err(LinkError::Failed(_) | LinkError::Timeout(_)) => true,
             Err(LinkError::Refused(refusal)) => refusal.is_temporary(),
         };
         let timeout = DEFAULT_TIMEOUT.max(self.command.timeout);

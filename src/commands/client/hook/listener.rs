@@ -67,7 +67,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
         let (lost, went_silent) = *listener
             .lost
-            .get_or_insert_with(|| (Instant::now(), error.downcast_ref().is_some_and(LinkError::is_timeout)));
+            .get_or_insert_with(|| (Instant::now(), matches!(error.downcast_ref(), Some(LinkError::Timeout(_)))));
         // A silent link says nothing about the relay, so questions last until their own wait ends.
         let is_over = is_final || (!went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout));
         let mut session = files.lock(false)?;
@@ -326,7 +326,7 @@ impl AnswerListener<'_> {
                 return Ok(());
             }
         }
-        Err(LinkError::Failed(format!("{} did not confirm the events in time; see --timeout", self.command.url)))
+        Err(LinkError::Timeout(format!("{} did not confirm the events in time; see --timeout", self.command.url)))
     }
 
     /// Handles a message from the relay, queueing it if it is an answer. Returns whether it is a `pong`.

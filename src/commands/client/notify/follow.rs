@@ -49,7 +49,7 @@ pub(super) fn run(
         let began = Instant::now();
         let (why, retry) = match follower.attempt().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
             Ok(why) => (why.to_owned(), follower.retry.take()),
-            Err(Ok(LinkError::Failed(why))) => (why, follower.retry.take()),
+            Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, follower.retry.take()),
             Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(follower.is_checked) => {
                 (format!("the relay refused the request: {refusal}"), refusal.retry_after)
             }

@@ -111,7 +111,7 @@ impl TailRun<'_, '_> {
                 Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(self.was_connected) => {
                     (format!("the relay refused the request: {refusal}"), refusal.retry_after)
                 }
-                Err(Ok(LinkError::Failed(why))) => (why, None),
+                Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, None),
                 Err(Ok(error)) => return Err(error.into()),
                 Err(Err(error)) => return Err(error),
             };

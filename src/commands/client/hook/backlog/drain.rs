@@ -75,7 +75,7 @@ impl EventBacklog {
             if let Some(lock) = sessions.iter().find_map(|session| self.try_sender(session).transpose()).transpose()? {
                 let Err(error) = send(&lock) else { continue };
                 match error.downcast_ref() {
-                    Some(LinkError::Failed(_)) => {}
+                    Some(LinkError::Failed(_) | LinkError::Timeout(_)) => {}
                     Some(LinkError::Refused(refusal)) if refusal.is_outage(true) => {
                         pause = refusal.retry_after.unwrap_or_default().clamp(RETRY_INTERVAL, RETRY_AFTER_MAX);
                     }
