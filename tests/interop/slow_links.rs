@@ -164,7 +164,7 @@ fn commands_notice_that_their_network_has_gone() {
 }
 
 #[test]
-#[ignore = "runs in a network namespace, because it drops all packets"]
+#[ignore = "runs in a network namespace, because it takes the network down"]
 fn lose_the_network() {
     namespace::assert_isolated();
     let (relay, wire) = relay_with_wire();
@@ -177,8 +177,8 @@ fn lose_the_network() {
     wire.throttle(SLOW);
     let publisher = ClientProcess::command(&["pub", file.to_str().unwrap()], wire.address);
     wait_until("the upload begins", || wire.has_connected());
-    // No packet fits in this queue.
-    expect_success(Command::new("tc").args("qdisc add dev lo root tbf rate 8bit burst 1 limit 1".split(' ')));
+    // A queue that drops packets would not do: the kernel takes that for local congestion, and counts no probe.
+    expect_success(Command::new("ip").args(["link", "set", "lo", "down"]));
     // Their read timeouts are longer than this.
     wait_within(Duration::from_secs(30), "each subscriber reports the failure", || {
         [&tail, &notify].iter().all(|client| client.log().contains("trying again"))
