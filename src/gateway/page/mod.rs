@@ -49,7 +49,7 @@ const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"))
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
     // Leaving out the comment lines keeps the page small.
-    let code = SCRIPT.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("// "));
+    let code = SCRIPT.split_inclusive('\n').filter(|line| !is_comment(line.trim()));
     let script: String = [CLIENT_SOURCE].into_iter().chain(code).collect();
     let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
@@ -67,6 +67,12 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
 });
 static CLIENT: LazyLock<BrowserFile> =
     LazyLock::new(|| BrowserFile::new("text/javascript; charset=utf-8", CLIENT_SOURCE.to_owned(), Vec::new()));
+
+/// Returns whether a line of JavaScript holds only a comment.
+fn is_comment(line: &str) -> bool {
+    let after_block = line.strip_prefix("/** ").and_then(|rest| rest.split_once("*/"));
+    line.starts_with("// ") || after_block.is_some_and(|(_, code)| code.is_empty())
+}
 
 /// A fixed response that browsers cache and revalidate.
 struct BrowserFile {
