@@ -23,8 +23,9 @@ pub(crate) mod usage;
 pub(crate) mod verifier;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use crate::base::mutex::lock;
 use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
 use crate::ops::vitals::Vitals;
 use jwt::TokenFault;
@@ -99,8 +100,4 @@ impl Authority {
             });
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

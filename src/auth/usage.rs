@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use super::lock;
+use crate::base::mutex::lock;
 use crate::ops::principals::PrincipalTable;
 use crate::ops::scoped::ClientLimits;
 

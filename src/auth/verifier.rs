@@ -11,7 +11,8 @@ use crossbeam_channel::{Sender, bounded};
 
 use super::policy::AccessPolicy;
 use super::refresh::RefreshHandle;
-use super::{Authority, QUEUE_FULL, QUEUE_MAX, VerifyJob, lock};
+use super::{Authority, QUEUE_FULL, QUEUE_MAX, VerifyJob};
+use crate::base::mutex::lock;
 use crate::engine::spawn;
 use crate::ops::clock::now_ms;
 

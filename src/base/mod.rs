@@ -7,6 +7,7 @@ pub(crate) mod footprint;
 pub(crate) mod lease_term;
 pub mod listen_address;
 pub(crate) mod log_throttle;
+pub(crate) mod mutex;
 pub(crate) mod segment_log;
 pub mod segment_pool;
 pub(crate) mod shared_token_bucket;

@@ -13,6 +13,8 @@ use socket2::{Domain, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use ureq::Error;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
 
+use crate::limits::RECEIVE_BYTES_FREE;
+
 /// The default timeout for connecting, and for each read and write.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -23,9 +25,8 @@ const KEEPALIVE_PROBES: u32 = 4;
 /// The kernel sends no probes while data is undelivered, so that needs a timeout of the same length.
 const DELIVERY_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_mul(KEEPALIVE_PROBES + 1);
 
-/// A busy relay may pause a request that has more bytes than this, by default for up to 30 seconds.
-const UNPAUSED_BYTES_MAX: usize = 16 << 10;
-/// Replaces [`DELIVERY_TIMEOUT`] for such a request, because the kernel also applies it to a peer that does not read.
+/// Replaces [`DELIVERY_TIMEOUT`] for a request above [`RECEIVE_BYTES_FREE`]. A busy relay may pause that, by default
+/// for up to 30 seconds, and the kernel also applies the timeout to a peer that does not read.
 const UPLOAD_DELIVERY_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Ignores the error with which macOS refuses to set an option once the peer has closed the socket. Its remaining input
@@ -114,7 +115,7 @@ impl Transport for SocketTransport {
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         ignore_closed(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
-        if self.request_bytes <= UNPAUSED_BYTES_MAX && self.request_bytes + amount > UNPAUSED_BYTES_MAX {
+        if self.request_bytes <= RECEIVE_BYTES_FREE && self.request_bytes + amount > RECEIVE_BYTES_FREE {
             set_delivery_timeout(&self.stream, UPLOAD_DELIVERY_TIMEOUT);
         }
         self.request_bytes += amount;
@@ -136,7 +137,7 @@ impl Transport for SocketTransport {
 
     /// Returns whether the connection can carry another request: it has not ended, and has no unread input.
     fn is_open(&mut self) -> bool {
-        if std::mem::take(&mut self.request_bytes) > UNPAUSED_BYTES_MAX {
+        if std::mem::take(&mut self.request_bytes) > RECEIVE_BYTES_FREE {
             set_delivery_timeout(&self.stream, DELIVERY_TIMEOUT);
         }
         self.stream.set_nonblocking(true).is_ok()

@@ -1,8 +1,9 @@
 //! The settings that a reload replaces. Each core copies them when notified of a reload, so requests take no lock.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::GatewayConfig;
+use crate::base::mutex::lock;
 use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
 
@@ -41,8 +42,4 @@ impl LiveSettings {
     pub(super) fn core_settings(&self) -> Arc<CoreSettings> {
         Arc::clone(&lock(&self.core_settings))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -105,7 +105,7 @@ impl Connections {
             if progress.next_slot < self.slots() {
                 let id = self.in_slot(progress.next_slot);
                 progress.next_slot += 1;
-                progress.held_bytes += id.map_or(0, |id| self.scan_open(id, resources, now, &mut stalled));
+                progress.held_bytes += id.map_or(0, |id| self.scan_socket(id, resources, now, &mut stalled));
             } else {
                 self.scan.used_before = resources.socket_budget.used();
                 resources.feature_metrics.socket_bytes.set(progress.held_bytes as u64);
@@ -121,7 +121,7 @@ impl Connections {
     }
 
     /// Measures an open connection's socket and acts on the result. Returns the bytes that it still holds.
-    fn scan_open(&mut self, id: ConnId, resources: &mut CoreResources, now: Now, stalled: &mut Vec<ConnId>) -> usize {
+    fn scan_socket(&mut self, id: ConnId, resources: &mut CoreResources, now: Now, stalled: &mut Vec<ConnId>) -> usize {
         let sockets = self.len();
         let Some(conn) = self.all.get_mut(id) else { return 0 };
         let budget = &mut resources.socket_budget;

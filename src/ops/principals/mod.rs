@@ -10,9 +10,10 @@ mod usage;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::base::log_throttle::LogThrottle;
+use crate::base::mutex::lock;
 use crate::base::time::Now;
 use crate::ops::scoped::PublishRates;
 use usage::MAIN_NAME;
@@ -192,10 +193,6 @@ pub(crate) fn top(reports: &mut [UsageReport], measure: UsageMeasure, count: usi
     let top = if count < reports.len() { reports.select_nth_unstable_by(count, order).0 } else { reports };
     top.sort_unstable_by(order);
     top
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

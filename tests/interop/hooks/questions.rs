@@ -227,10 +227,7 @@ fn a_question_can_be_answered_after_its_link_has_gone_silent() {
     wire.silence();
     wait_until("a new connection claims the session", || claims() == 2);
     let mut page = Ws::hello(&setup.relay, "consumer", "page");
-    wait_until("the old connection has lost its claim", || {
-        page.text(r#"{"type":"roster","id":"r"}"#);
-        page.json()["entries"].as_array().unwrap().len() == 1
-    });
+    wait_until("the old connection has lost its claim", || crate::support::routing::roster(&mut page).len() == 1);
     setup.answer(&question, &json!({"option": "allow"}));
     assert_eq!(hook.output()["decision"]["behavior"], "allow");
 }
