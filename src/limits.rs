@@ -234,7 +234,7 @@ const TLS_CONNECTION_BYTES: usize = 24 << 10;
 const CLUSTER_BYTES: usize = 48 << 20;
 /// Budgeted memory per process: program, log and allocator overhead.
 pub const PROCESS_BYTES: usize = 8 << 20;
-/// Budgeted memory per core: stack, read buffer and mailboxes.
+/// Budgeted memory per core: stack, read buffer, mailboxes and spare buffers.
 pub const CORE_BYTES: usize = 1 << 20;
 
 const _: () = assert!(MESSAGE_BYTES_MAX + FRAMING_BYTES < u32::MAX as usize / 2);

@@ -83,6 +83,7 @@ pub use thread::spawn;
 use self::clock::Clock;
 use self::core::accept::SocketHandover;
 use self::core::{Core, CoreParts};
+use self::mailbox::depths::MailDepths;
 use self::mailbox::{Inbox, Mailbox};
 use self::process::Process;
 use self::service::{CoreId, Mail, Service, Undone};
@@ -361,8 +362,9 @@ impl Engine {
         let process = Arc::new(Process::new(config.limits, inboxes.clone(), is_port_inherited));
         let limits = &process.limits;
         let bounds = Undone { ingest: limits.stage_bytes(), fanout: limits.fanout_bytes_max() };
-        let (mailboxes, [ingest, fanout]) = mailbox::mailboxes(&inboxes, bounds);
-        let poster = Poster::new(inboxes, ingest, fanout, bounds.ingest);
+        let depths = Arc::new(MailDepths::new(cores, bounds));
+        let (mailboxes, [ingest, fanout]) = mailbox::mailboxes(&inboxes, &depths);
+        let poster = Poster::new(inboxes, ingest, fanout, depths);
         let core_io = polls.into_iter().zip(listeners).zip(mailboxes);
         let core_io =
             core_io.map(|((poll, listener), mailbox)| CoreIo { poll, listeners: vec![listener], mailbox }).collect();

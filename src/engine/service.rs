@@ -74,6 +74,11 @@ pub trait Service {
     /// cannot be parsed.
     fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms;
 
+    /// Like [`Service::terms`], but may store the headers in the empty list `spare` instead of allocating one.
+    fn terms_in(&self, head: Option<&RequestHead<'_>>, _spare: Fields) -> Terms {
+        self.terms(head)
+    }
+
     /// Returns the metric label of a request for which [`Service::terms`] gave [`Endpoint::Other`], if it has one.
     fn route_label(&self, _head: &RequestHead<'_>) -> Option<RouteLabel> {
         None
@@ -595,6 +600,12 @@ pub trait Outbox {
 
     /// Responds to a request for which the service returned [`Verdict::Later`], or whose body has been read.
     fn respond(&mut self, conn: ConnId, response: Response);
+    /// Like [`Outbox::respond`], for a response that the service sends repeatedly.
+    fn respond_with(&mut self, conn: ConnId, response: &Response) {
+        self.respond(conn, response.clone());
+    }
+    /// Takes back a buffer from [`Service::on_body`], so that a later request can reuse it.
+    fn recycle_body(&mut self, _body: Vec<u8>) {}
     /// Checks whether a client that waits for a response has left, and ends its connection if so. The engine does not
     /// read such a connection, so a service must call this repeatedly while it prepares a costly response.
     fn probe_client(&mut self, _conn: ConnId) {}
@@ -716,6 +727,11 @@ pub trait Post<M> {
     /// Returns which of the group's publishers may send to a core, given the unprocessed messages in its ingest queue.
     /// As with [`Outbox::admits`], the engine wakes this core when there may be more capacity.
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits;
+    /// Returns the most restrictive [`Post::ingest_room`] of all cores.
+    fn least_ingest_room(&self, group: Group) -> Admits {
+        let cores = (0..).map(CoreId).take(self.out().cores());
+        cores.map(|core| self.ingest_room(core, group)).fold(Admits::Everything, Admits::min)
+    }
     /// Cannot be called, and remains for compatibility.
     fn mail_extra(&mut self, _to: CoreId, _lane: Infallible, _mail: Infallible) {}
 }

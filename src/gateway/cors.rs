@@ -26,22 +26,21 @@ impl Cors {
         self.origins != Origins::Any
     }
 
-    /// Returns the CORS headers for any response to a request, including errors. `head` is `None` if the request cannot
-    /// be parsed.
-    pub(super) fn fields(&self, head: Option<&RequestHead<'_>>) -> Fields {
+    /// Adds the CORS headers for any response to a request, including errors. `head` is `None` if the request cannot be
+    /// parsed.
+    pub(super) fn add_fields(&self, head: Option<&RequestHead<'_>>, fields: &mut Fields) {
         if self.origins == Origins::Own {
-            return Vec::new();
+            return;
         }
         if !self.depends_on_origin() {
-            return vec![("access-control-allow-origin", Cow::Borrowed("*"))];
+            return fields.push(("access-control-allow-origin", Cow::Borrowed("*")));
         }
-        let mut fields = vec![("vary", Cow::Borrowed("Origin"))];
+        fields.push(("vary", Cow::Borrowed("Origin")));
         let origin = head.and_then(only_origin);
         let allowed = origin.filter(|origin| self.origins.allows(origin));
         if let Some(origin) = allowed.and_then(|origin| std::str::from_utf8(origin).ok()) {
             fields.push(("access-control-allow-origin", Cow::Owned(origin.to_owned())));
         }
-        fields
     }
 
     /// Builds the response to `OPTIONS`. A forbidden origin gets no CORS methods or headers.
@@ -107,7 +106,9 @@ mod tests {
             let text = head(fields);
             let head = RequestHead::decode_whole(text.as_bytes()).unwrap();
             assert_eq!(cors.admits(&head), may, "{fields}");
-            let told = cors.fields(Some(&head)).iter().any(|(name, _)| *name == "access-control-allow-origin");
+            let mut fields = Vec::new();
+            cors.add_fields(Some(&head), &mut fields);
+            let told = fields.iter().any(|(name, _)| *name == "access-control-allow-origin");
             assert_eq!(told, may && !fields.is_empty(), "{fields}");
         }
     }

@@ -43,7 +43,7 @@ use crate::protocol::principal::Principal;
 use crate::protocol::routes::{Auth, Match, Route};
 use crate::protocol::{AccessRefusal, Protocol, refusal};
 use crate::wire::http1::RequestHead;
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::answer::{Fields, json_response};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
@@ -217,8 +217,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     type Mail = OneOf<A::Mail, B::Mail, C::Mail>;
 
     fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms {
+        self.terms_in(head, Fields::new())
+    }
+
+    fn terms_in(&self, head: Option<&RequestHead<'_>>, mut fields: Fields) -> Terms {
         let label = head.and_then(|head| self.label(head));
-        let mut fields = self.cors.fields(head);
+        self.cors.add_fields(head, &mut fields);
         if label == Some(metrics::Endpoint::Socket) {
             fields.extend(head.and_then(first_subprotocol).map(|name| ("sec-websocket-protocol", Cow::Owned(name))));
         }

@@ -105,6 +105,10 @@ impl<M, W> Post<M> for WrappingPost<'_, M, W> {
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
         self.post.ingest_room(to, group)
     }
+
+    fn least_ingest_room(&self, group: Group) -> Admits {
+        self.post.least_ingest_room(group)
+    }
 }
 
 /// Calls a method of the named or selected protocol, adapting `out` to its message type.

@@ -123,6 +123,10 @@ impl BodyLines {
         self.line.end + 1 >= self.body.len()
     }
 
+    pub(crate) fn into_body(self) -> Vec<u8> {
+        self.body
+    }
+
     pub fn advance(&mut self) {
         self.number += 1;
         self.seek((self.line.end + 1).min(self.body.len()));

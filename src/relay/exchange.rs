@@ -16,7 +16,6 @@ use crate::protocol::binding::event_stream;
 use crate::protocol::shares::ACTIVITY;
 
 use crate::relay::frames::message;
-use crate::relay::ingest::accepted_response;
 use crate::relay::ingest::session_cap::{CapStep, DeferredReply, OwedEvictions};
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::PageRequester;
@@ -234,9 +233,7 @@ impl Relay {
     fn send_reply(&mut self, out: &mut dyn Outbox, answer: DeferredReply) {
         match answer {
             DeferredReply::Response(conn, response) => out.respond(conn, response),
-            DeferredReply::Accepted(conns) => {
-                conns.into_iter().for_each(|conn| out.respond(conn, accepted_response(1)))
-            }
+            DeferredReply::Accepted(conns) => conns.iter().for_each(|conn| out.respond_with(*conn, &self.accepted_one)),
             DeferredReply::Frame(conn, frame) => {
                 self.reader.push_frame(out, conn, &frame);
                 self.resume_after_reply(out, conn);

@@ -103,6 +103,8 @@ pub struct Relay {
     /// Reads buffered events. It is always lenient, because they may predate a switch to strict validation.
     replay_parser: Parser,
     ingest: Ingest,
+    /// The response to a POST of one event.
+    accepted_one: Response,
     allowances: Allowances,
     session_cap: SessionCap,
     owner: Owner,
@@ -144,7 +146,8 @@ impl Relay {
             websocket_rules: Arc::new(endpoints::websocket_rules(&shared.limits)),
             parser: Parser::with_strictness(shared.fingerprinter.clone(), shared.limits.strict_validation),
             replay_parser: Parser::lenient(shared.fingerprinter.clone()),
-            ingest: Ingest::new(shared.owners.cores()),
+            ingest: Ingest::new(core, shared.owners.cores()),
+            accepted_one: ingest::accepted_response(1),
             allowances: Allowances::new(shared.limits.allowance_bytes()),
             session_cap: SessionCap::default(),
             owner: Owner::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
@@ -187,6 +190,9 @@ impl Relay {
             self.ingest.parse(&self.shared, &mut self.parser, &may_merge);
         let out = out.outbox();
         self.inflow.record_processed(largest);
+        while let Some(body) = self.ingest.take_spent_body() {
+            out.recycle_body(body);
+        }
         for conn in empty {
             out.respond(conn, ingest::accepted_response(0));
         }
@@ -274,10 +280,10 @@ impl Relay {
 /// iteration has handled one, it skips the remaining parsing and buffering.
 impl Relay {
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
-        if !self.inflow.had_large() {
+        if !self.deferred.is_empty() && !self.inflow.had_large() {
             self.parse_deferred_message(out);
         }
-        if !self.inflow.had_large() {
+        if self.ingest.has_jobs() && !self.inflow.had_large() {
             self.parse_posts(out);
         }
     }

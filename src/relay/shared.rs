@@ -24,6 +24,7 @@ use crate::wire::json::ObjectWriter;
 
 use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
+use crate::relay::mail::spare::SpareBatches;
 use budgets::Budgets;
 use owner_status::{CacheAligned, OwnerStatus};
 
@@ -79,6 +80,8 @@ pub struct Counts {
     /// session whose eviction was already reserved.
     sessions: CacheAligned<AtomicIsize>,
     owners: Box<[OwnerStatus]>,
+    /// Indexed by core.
+    spare_batches: Box<[SpareBatches]>,
     pub(crate) lapsed_claims: LapsedClaims,
 }
 
@@ -121,6 +124,7 @@ impl Shared {
                 tick: CacheAligned(AtomicU64::new(1)),
                 sessions: CacheAligned(AtomicIsize::new(0)),
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
+                spare_batches: (0..cores).map(|_| SpareBatches::default()).collect(),
                 lapsed_claims: LapsedClaims::default(),
             }),
             limits,
@@ -186,6 +190,10 @@ impl Shared {
         [&self.counts.remembered_bytes, &self.counts.replay_bytes]
             .iter()
             .all(|bytes| bytes.load(Ordering::Relaxed) == 0)
+    }
+
+    pub(crate) fn spare_batches(&self, core: CoreId) -> &SpareBatches {
+        &self.counts.spare_batches[usize::from(core.0)]
     }
 
     /// Reserves `events` consecutive recency ticks and returns the first. Ticks order writes across all cores.

@@ -223,14 +223,15 @@ impl Http {
         matches!(&self.state, HttpState::Answer(Exchange { passed_on: true, .. }))
     }
 
-    /// Starts receiving the current request's body, with the timeout `time`. Returns whether the client waits for `100
-    /// Continue`.
+    /// Starts receiving the current request's body into the empty `buffer`, with the timeout `time`. Returns whether
+    /// the client waits for `100 Continue`.
     ///
     /// # Errors
     /// The declared length exceeds `bytes_max`.
     pub(in crate::engine) fn read_body(
         &mut self,
         tag: u32,
+        mut buffer: Vec<u8>,
         bytes_max: usize,
         now: Now,
         time: Duration,
@@ -245,11 +246,12 @@ impl Http {
         let HttpState::Answer(mut exchange) = std::mem::take(&mut self.state) else { return Ok(false) };
         exchange.unread = Framing::None;
         let ask = exchange.expect_continue && unread != Framing::None;
+        buffer.reserve_exact(initial_capacity(unread).min(bytes_max));
         self.state = HttpState::Body(IncomingBody {
             exchange,
             decoder: BodyDecoder::new(unread),
             inflater: Inflater::default(),
-            bytes: Vec::with_capacity(initial_capacity(unread).min(bytes_max)),
+            bytes: buffer,
             bytes_max,
             tag,
             upload: UploadTimer::new(now, time),
@@ -485,7 +487,7 @@ mod tests {
                     }
                     HttpStep::Request(head) if head.method == "POST" => {
                         let method = head.method.to_owned();
-                        match http.read_body(7, LIMIT, Now(0), TIME) {
+                        match http.read_body(7, Vec::new(), LIMIT, Now(0), TIME) {
                             Ok(_) => true,
                             Err(fault) => {
                                 http.fail();
@@ -584,7 +586,7 @@ mod tests {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
         http.next(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", &limits);
         assert!(http.upload_mut().is_none());
-        http.read_body(0, 90_000, Now(500), TIME).unwrap();
+        http.read_body(0, Vec::new(), 90_000, Now(500), TIME).unwrap();
         let mut deadline = |input: &[u8], now| {
             http.next(input, &limits);
             http.note_received(Now(now));
@@ -603,7 +605,7 @@ mod tests {
         assert!(!http.has_terms() && !http.is_passed_on());
         http.set_terms(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events }, None);
         http.note_passed_on();
-        http.read_body(0, 9, Now(0), TIME).unwrap();
+        http.read_body(0, Vec::new(), 9, Now(0), TIME).unwrap();
         http.fail();
         assert!(http.has_terms() && http.is_passed_on());
         let (to, terms) = http.answer(false).unwrap();

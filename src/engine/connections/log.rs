@@ -83,8 +83,11 @@ impl ConnectionLog {
     }
 
     pub(in crate::engine) fn note_request(&mut self, id: ConnId, head: &RequestHead<'_>) {
-        if let Some(details) = self.get_mut(id) {
-            details.request = excerpt(&format!("{} {}", head.method, Target::parse(head.target).path));
+        let Some(details) = self.get_mut(id) else { return };
+        let path = Target::parse(head.target).path;
+        // A publisher repeats its request line, which then costs no allocation.
+        if details.request.split_once(' ') != Some((head.method, path)) {
+            details.request = excerpt(&format!("{} {path}", head.method));
         }
     }
 

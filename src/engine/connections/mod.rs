@@ -22,6 +22,7 @@ pub(super) mod resources;
 pub(super) mod responses;
 pub(super) mod socket_budget;
 mod socket_scan;
+pub(super) mod spare;
 
 use std::ops::{Deref, DerefMut};
 

@@ -111,9 +111,17 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn respond(&mut self, id: ConnId, response: Response) {
+        self.respond_with(id, &response);
+    }
+
+    fn respond_with(&mut self, id: ConnId, response: &Response) {
         if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
-            conn.answer(&response, Ending::Complete);
+            conn.answer(response, Ending::Complete);
         }
+    }
+
+    fn recycle_body(&mut self, body: Vec<u8>) {
+        self.resources.spare.put_body(body);
     }
 
     fn probe_client(&mut self, id: ConnId) {
@@ -344,7 +352,14 @@ impl<M: Mail> Post<M> for Context<M> {
         let mut asked = self.asked.get();
         asked[group.index()] |= bit(to);
         self.asked.set(asked);
-        pacing::ingest_room(&self.resources, &self.mailbox, to, group)
+        pacing::ingest_room(&self.mailbox, to, group)
+    }
+
+    fn least_ingest_room(&self, group: Group) -> Admits {
+        let mut asked = self.asked.get();
+        asked[group.index()] = u64::MAX;
+        self.asked.set(asked);
+        pacing::least_ingest_room(&self.mailbox, group)
     }
 }
 

@@ -76,10 +76,8 @@ impl Connections {
 /// Returns which publishers may continue, given the group's consumers and fan-out queues.
 pub(super) fn admits<M: Mail>(resources: &CoreResources, mailbox: &Mailbox<M>, group: Group) -> Admits {
     let (limits, pace) = (&resources.limits, resources.process.pace(group));
-    let admits = level_or_wait(mailbox, group, || {
-        let mail = Admits::of(mailbox.max_fanout_bytes(group), limits.fanout_bytes_max());
-        pace.admits(limits, resources.clock.now()).min(mail)
-    });
+    let mail = || mailbox.depths().fanout.least_room(group);
+    let admits = level_or_wait(mailbox, group, || pace.admits(limits, resources.clock.now()).min(mail()));
     if admits != Admits::Everything
         && let Some(eases_at) = pace.eases_at(limits)
     {
@@ -89,13 +87,13 @@ pub(super) fn admits<M: Mail>(resources: &CoreResources, mailbox: &Mailbox<M>, g
 }
 
 /// Returns which of the group's publishers may send to the ingest queue of core `to`.
-pub(super) fn ingest_room<M: Mail>(
-    resources: &CoreResources,
-    mailbox: &Mailbox<M>,
-    to: CoreId,
-    group: Group,
-) -> Admits {
-    level_or_wait(mailbox, group, || Admits::of(mailbox.ingest_bytes(to, group), resources.limits.stage_bytes()))
+pub(super) fn ingest_room<M: Mail>(mailbox: &Mailbox<M>, to: CoreId, group: Group) -> Admits {
+    level_or_wait(mailbox, group, || mailbox.depths().ingest.room(to, group))
+}
+
+/// Returns which of the group's publishers may send to the fullest ingest queue.
+pub(super) fn least_ingest_room<M: Mail>(mailbox: &Mailbox<M>, group: Group) -> Admits {
+    level_or_wait(mailbox, group, || mailbox.depths().ingest.least_room(group))
 }
 
 /// Computes a backpressure level. If it is restrictive, registers for a wakeup and computes it again, to avoid a race.

@@ -14,6 +14,7 @@ use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::socket_budget::SocketBudget;
+use crate::engine::connections::spare::SpareBuffers;
 use crate::engine::process::{GlobalConnId, Process};
 use crate::engine::service::{ConnId, CoreId, CutConnection};
 use crate::limits::core_settings::CoreSettings;
@@ -33,6 +34,7 @@ pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) core_settings: Arc<CoreSettings>,
     pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
     pub(in crate::engine) output: Output,
+    pub(in crate::engine) spare: SpareBuffers,
     pub(in crate::engine) socket_budget: SocketBudget,
     pub(in crate::engine) compression: CompressedOutput,
     /// Whether the write delay in `core_settings` is above zero. Every delivery checks this.

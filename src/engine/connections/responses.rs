@@ -61,6 +61,9 @@ impl ConnectionMut<'_> {
         } else {
             self.queue(|_, out| encode_response(out, to, date, response.status, fields, &response.body));
         }
+        if let Some(terms) = terms {
+            self.resources.spare.put_fields(terms.fields);
+        }
         if let Some(read_at) = read_at.filter(|_| response.status == ACCEPTED) {
             self.resources.metrics.publish_seconds.observe(self.resources.clock.since(read_at));
         }

@@ -32,6 +32,7 @@ use crate::engine::connections::outbox::{self, Context};
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::resources::{CoreResources, NextWakeup};
 use crate::engine::connections::socket_budget::SocketBudget;
+use crate::engine::connections::spare::SpareBuffers;
 use crate::engine::core::accept::{AcceptState, SocketHandover};
 use crate::engine::core::drain::{Drain, Outcome};
 use crate::engine::core::expiry::Expiry;
@@ -111,6 +112,7 @@ impl<S: Service> Core<S> {
             core_settings,
             wheel,
             output,
+            spare: SpareBuffers::default(),
             opening: OpeningOrder::default(),
             draining: false,
             hears_late: false,

@@ -1,6 +1,6 @@
 //! Inter-core messages. Each core has two FIFO queues (*lanes*), and messages are sent in one batch per destination.
 //!
-//! - The *ingest* lane carries client input. Its senders check [`Mailbox::ingest_bytes`] and pause the client if the
+//! - The *ingest* lane carries client input. Its senders check [`Mailbox::depths`] and pause the client if the
 //!   lane is full. Senders on the *fan-out* lane never wait, so cores cannot deadlock.
 //! - Messages from one core to another keep their order within a lane. A core's messages to itself take the same path.
 //! - A lane's depth is its unprocessed bytes. A message counts with its weight at sending until the service has
@@ -10,24 +10,26 @@
 //! - Only a sleeping core is woken. The sleeper sets its flag and then checks its lanes; the sender fills the lane and
 //!   then checks the flag. With a fence on both sides, at least one sees the other.
 
+pub(super) mod depths;
 pub(super) mod post;
 pub(super) mod wakeup;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering, fence};
-use std::vec;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::Waker;
+use smallvec::SmallVec;
 
-use crate::engine::mailbox::wakeup::{Awaited, notify, recount};
-use crate::engine::service::{Admits, CoreId, GROUPS, Group, Mail, Undone};
+use crate::engine::mailbox::depths::MailDepths;
+use crate::engine::mailbox::wakeup::{Awaited, notify};
+use crate::engine::service::{CoreId, GROUPS, Group, Mail, Undone};
 
-/// A lane's unprocessed bytes, by backpressure group.
-pub(in crate::engine) type Depths = [AtomicUsize; GROUPS];
+/// The storage of a batch. An event and its acknowledgement fit without an allocation.
+type InlineMessages<M> = [WeightedMail<M>; 2];
 
-/// The part of a core's mailbox that other threads see: its lane depths and its sleep state. It is aligned so that
-/// neighbouring cores do not write to the same cache line.
+/// The part of a core's mailbox that other threads see: its sleep state. It is aligned so that neighbouring cores do
+/// not write to the same cache line.
 #[derive(Debug)]
 #[repr(align(128))]
 pub(in crate::engine) struct Inbox {
@@ -39,8 +41,6 @@ pub(in crate::engine) struct Inbox {
     awaited: AtomicU8,
     /// An awaited condition has occurred since the core's iteration began.
     notified: AtomicBool,
-    pub(in crate::engine) ingest_bytes: Depths,
-    pub(in crate::engine) fanout_bytes: Depths,
 }
 
 impl Inbox {
@@ -51,8 +51,6 @@ impl Inbox {
             ended: AtomicBool::new(false),
             awaited: AtomicU8::new(0),
             notified: AtomicBool::new(false),
-            ingest_bytes: [const { AtomicUsize::new(0) }; GROUPS],
-            fanout_bytes: [const { AtomicUsize::new(0) }; GROUPS],
         }
     }
 
@@ -98,8 +96,7 @@ pub(in crate::engine) struct Mailbox<M> {
     taken: Option<(Group, Undone)>,
     /// The bytes that the service has reported as unprocessed, by group.
     undone: [Undone; GROUPS],
-    /// Each lane's limit per group. Waiting cores are woken when a depth falls enough to ease backpressure.
-    bounds: Undone,
+    depths: Arc<MailDepths>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -124,13 +121,13 @@ struct MailLane<M> {
     /// This core has sent its end marker.
     ended: bool,
     /// The batch that is being read.
-    open: Option<(CoreId, vec::IntoIter<WeightedMail<M>>)>,
+    open: Option<(CoreId, smallvec::IntoIter<InlineMessages<M>>)>,
 }
 
 #[derive(Debug)]
 struct Outgoing<M> {
     channel: Sender<MailBatch<M>>,
-    filling: Vec<WeightedMail<M>>,
+    filling: SmallVec<InlineMessages<M>>,
 }
 
 /// A message with its weight at sending. Exactly that weight is subtracted later, even if the message has changed.
@@ -144,7 +141,7 @@ pub(in crate::engine) struct WeightedMail<M> {
 #[derive(Debug)]
 pub(in crate::engine) enum MailBatch<M> {
     /// A sender and its messages.
-    Mail(CoreId, Vec<WeightedMail<M>>),
+    Mail(CoreId, SmallVec<InlineMessages<M>>),
     /// A core's end marker.
     End,
 }
@@ -152,11 +149,10 @@ pub(in crate::engine) enum MailBatch<M> {
 /// Senders into one lane of every core.
 pub(in crate::engine) type Senders<M> = Arc<[Sender<MailBatch<M>>]>;
 
-/// Creates a connected mailbox for each core, with the capacities in `bounds`. Also returns senders into the ingest and
-/// fan-out lanes, for other threads.
+/// Creates a connected mailbox for each core. Also returns senders into the ingest and fan-out lanes, for other threads.
 pub(in crate::engine) fn mailboxes<M: Mail>(
     inboxes: &Arc<[Inbox]>,
-    bounds: Undone,
+    depths: &Arc<MailDepths>,
 ) -> (Vec<Mailbox<M>>, [Senders<M>; 2]) {
     let (to_ingest, ingest) = lanes(inboxes.len());
     let (to_fanout, fanout) = lanes(inboxes.len());
@@ -170,7 +166,7 @@ pub(in crate::engine) fn mailboxes<M: Mail>(
         destinations: Vec::new(),
         taken: None,
         undone: [Undone::default(); GROUPS],
-        bounds,
+        depths: Arc::clone(depths),
     });
     (mailboxes.collect(), [to_ingest, to_fanout])
 }
@@ -179,7 +175,7 @@ pub(in crate::engine) fn mailboxes<M: Mail>(
 fn lanes<M>(cores: usize) -> (Senders<M>, Vec<MailLane<M>>) {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
     let outgoing =
-        || senders.iter().map(|channel| Outgoing { channel: channel.clone(), filling: Vec::new() }).collect();
+        || senders.iter().map(|channel| Outgoing { channel: channel.clone(), filling: SmallVec::new() }).collect();
     let lanes = receivers
         .into_iter()
         .map(|incoming| MailLane { outgoing: outgoing(), incoming, ended: false, open: None })
@@ -194,9 +190,9 @@ impl<M: Mail> Mailbox<M> {
 
     /// Adds a message to the ingest batch for core `to`.
     pub(in crate::engine) fn send_ingest(&mut self, to: CoreId, mail: M) {
-        if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
+        if usize::from(to.0) < self.inboxes.len() {
             let bytes = mail.weight();
-            inbox.ingest_bytes[mail.group().index()].fetch_add(bytes, Ordering::Relaxed);
+            self.depths.ingest.add(to, mail.group(), bytes);
             self.note_destination(to);
             self.ingest.fill(to, WeightedMail { mail, bytes });
         }
@@ -204,9 +200,9 @@ impl<M: Mail> Mailbox<M> {
 
     /// Adds a message to the fan-out batch for core `to`.
     pub(in crate::engine) fn send_fanout(&mut self, to: CoreId, mail: M) {
-        if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
+        if usize::from(to.0) < self.inboxes.len() {
             let bytes = mail.weight();
-            inbox.fanout_bytes[mail.group().index()].fetch_add(bytes, Ordering::Relaxed);
+            self.depths.fanout.add(to, mail.group(), bytes);
             self.note_destination(to);
             self.fanout.fill(to, WeightedMail { mail, bytes });
         }
@@ -219,23 +215,15 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    /// Returns the group's largest fan-out depth on any core. Senders read this themselves, because a core in a long
-    /// iteration cannot report it.
-    pub(in crate::engine) fn max_fanout_bytes(&self, group: Group) -> usize {
-        let bytes = |inbox: &Inbox| inbox.fanout_bytes[group.index()].load(Ordering::Relaxed);
-        self.inboxes.iter().map(bytes).max().unwrap_or(0)
-    }
-
-    /// Returns the group's ingest depth on core `to`.
-    pub(in crate::engine) fn ingest_bytes(&self, to: CoreId, group: Group) -> usize {
-        let inbox = self.inboxes.get(usize::from(to.0));
-        inbox.map_or(0, |inbox| inbox.ingest_bytes[group.index()].load(Ordering::Relaxed))
+    /// Returns the depths of all cores' lanes. Senders read them, because a core in a long iteration cannot report them.
+    pub(in crate::engine) fn depths(&self) -> &MailDepths {
+        &self.depths
     }
 
     /// Returns the unprocessed bytes in both of this core's lanes.
     pub(in crate::engine) fn bytes(&self) -> usize {
-        let inbox = self.inbox();
-        inbox.fanout_bytes.iter().chain(&inbox.ingest_bytes).map(|bytes| bytes.load(Ordering::Relaxed)).sum()
+        let MailDepths { ingest, fanout } = &*self.depths;
+        Group::all().map(|group| ingest.bytes(self.core, group) + fanout.bytes(self.core, group)).sum()
     }
 
     /// Sets the bytes that the service has received for `group` but not yet processed.
@@ -252,22 +240,19 @@ impl<M: Mail> Mailbox<M> {
     }
 
     fn count(&self, group: Group, before: Undone, now: Undone) {
-        let inbox = self.inbox();
-        let lanes = [
-            (&inbox.ingest_bytes, before.ingest, now.ingest, self.bounds.ingest),
-            (&inbox.fanout_bytes, before.fanout, now.fanout, self.bounds.fanout),
-        ];
-        for (depths, before, now, bytes_max) in lanes {
-            let admits = |bytes| Admits::of(bytes, bytes_max);
-            if recount(&depths[group.index()], before, now, admits) {
-                notify(&self.inboxes, Awaited::room(group));
-            }
+        let ingest_eased = self.depths.ingest.change(self.core, group, before.ingest, now.ingest);
+        let fanout_eased = self.depths.fanout.change(self.core, group, before.fanout, now.fanout);
+        if ingest_eased || fanout_eased {
+            notify(&self.inboxes, Awaited::room(group));
         }
     }
 
     /// Sends all non-empty batches and wakes their receivers.
     pub(in crate::engine) fn dispatch(&mut self) {
         self.subtract_taken();
+        if self.destinations.is_empty() {
+            return;
+        }
         for to in self.destinations.drain(..) {
             let ingest = self.ingest.dispatch(self.core, to);
             let fanout = self.fanout.dispatch(self.core, to);
@@ -425,7 +410,7 @@ mod tests {
         let polls: Vec<Poll> = (0..2).map(|_| Poll::new().unwrap()).collect();
         let inboxes: Arc<[Inbox]> =
             polls.iter().map(|poll| Inbox::new(Waker::new(poll.registry(), Token(0)).unwrap())).collect();
-        (polls, mailboxes(&inboxes, Undone { ingest: 1000, fanout: 1000 }).0)
+        (polls, mailboxes(&inboxes, &Arc::new(MailDepths::new(2, Undone { ingest: 1000, fanout: 1000 }))).0)
     }
 
     const ONE: CoreId = CoreId(1);
@@ -450,14 +435,17 @@ mod tests {
     fn lane_depth_counts_unprocessed_messages() {
         let (_polls, mut cores) = pair();
         cores[0].send_ingest(ONE, Note(100));
-        assert_eq!((cores[0].ingest_bytes(CoreId(0), Group(0)), cores[0].ingest_bytes(ONE, Group(0))), (0, 100));
+        assert_eq!(
+            (cores[0].depths.ingest.bytes(CoreId(0), Group(0)), cores[0].depths.ingest.bytes(ONE, Group(0))),
+            (0, 100)
+        );
         cores[0].dispatch();
-        assert_eq!(cores[0].ingest_bytes(ONE, Group(0)), 100);
+        assert_eq!(cores[0].depths.ingest.bytes(ONE, Group(0)), 100);
         cores[1].next_ingest();
-        assert_eq!(cores[0].ingest_bytes(ONE, Group(0)), 100, "a message counts while the service handles it");
+        assert_eq!(cores[0].depths.ingest.bytes(ONE, Group(0)), 100, "a message counts while the service handles it");
         cores[1].tell_undone(Group(0), Undone { ingest: 90, fanout: 7 });
         assert_eq!(cores[1].next_ingest(), None);
-        assert_eq!((cores[0].ingest_bytes(ONE, Group(0)), cores[0].max_fanout_bytes(Group(0))), (90, 7));
+        assert_eq!((cores[0].depths.ingest.bytes(ONE, Group(0)), cores[0].depths.fanout.bytes(ONE, Group(0))), (90, 7));
         cores[1].tell_undone(Group(0), Undone::default());
         assert_eq!(cores[1].bytes(), 0);
     }

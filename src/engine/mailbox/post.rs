@@ -7,9 +7,11 @@
 //! their messages only while the service is not quiescent. Messages for a core that has exited are dropped.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use crate::engine::mailbox::{Depths, Inbox, MailBatch, Senders, WeightedMail};
+use smallvec::smallvec;
+
+use crate::engine::mailbox::depths::{LaneDepths, MailDepths};
+use crate::engine::mailbox::{Inbox, MailBatch, Senders, WeightedMail};
 use crate::engine::service::{Admits, CoreId, Group, Mail};
 
 /// Sends messages to the cores from another thread. Their sender is [`CoreId::OUTSIDE`].
@@ -18,8 +20,7 @@ pub struct Poster<M> {
     inboxes: Arc<[Inbox]>,
     ingest: Senders<M>,
     fanout: Senders<M>,
-    /// The limit of one core's ingest lane.
-    bytes_max: usize,
+    depths: Arc<MailDepths>,
 }
 
 impl<M> Clone for Poster<M> {
@@ -28,7 +29,7 @@ impl<M> Clone for Poster<M> {
             inboxes: Arc::clone(&self.inboxes),
             ingest: Arc::clone(&self.ingest),
             fanout: Arc::clone(&self.fanout),
-            bytes_max: self.bytes_max,
+            depths: Arc::clone(&self.depths),
         }
     }
 }
@@ -38,27 +39,27 @@ impl<M: Mail> Poster<M> {
         inboxes: Arc<[Inbox]>,
         ingest: Senders<M>,
         fanout: Senders<M>,
-        bytes_max: usize,
+        depths: Arc<MailDepths>,
     ) -> Self {
-        Self { inboxes, ingest, fanout, bytes_max }
+        Self { inboxes, ingest, fanout, depths }
     }
 
     /// Sends a message to a core's ingest lane. Check [`Poster::ingest_room`] first.
     pub fn send_ingest(&self, to: CoreId, mail: M) {
-        self.send(&self.ingest, |inbox| &inbox.ingest_bytes, to, mail);
+        self.send(&self.ingest, &self.depths.ingest, to, mail);
     }
 
     /// Sends a message to a core's fan-out lane.
     pub fn send_fanout(&self, to: CoreId, mail: M) {
-        self.send(&self.fanout, |inbox| &inbox.fanout_bytes, to, mail);
+        self.send(&self.fanout, &self.depths.fanout, to, mail);
     }
 
-    fn send(&self, lane: &Senders<M>, depth: fn(&Inbox) -> &Depths, to: CoreId, mail: M) {
+    fn send(&self, lane: &Senders<M>, depths: &LaneDepths, to: CoreId, mail: M) {
         let index = usize::from(to.0);
         let (Some(inbox), Some(channel)) = (self.inboxes.get(index), lane.get(index)) else { return };
-        let (bytes, group) = (mail.weight(), mail.group().index());
-        depth(inbox)[group].fetch_add(bytes, Ordering::Relaxed);
-        let _gone = channel.send(MailBatch::Mail(CoreId::OUTSIDE, vec![WeightedMail { mail, bytes }]));
+        let bytes = mail.weight();
+        depths.add(to, mail.group(), bytes);
+        let _gone = channel.send(MailBatch::Mail(CoreId::OUTSIDE, smallvec![WeightedMail { mail, bytes }]));
         inbox.wake();
     }
 
@@ -69,7 +70,7 @@ impl<M: Mail> Poster<M> {
         match self.inboxes.get(usize::from(to.0)) {
             None => Admits::Nothing,
             Some(inbox) if inbox.has_ended() => Admits::Everything,
-            Some(inbox) => Admits::of(inbox.ingest_bytes[group.index()].load(Ordering::Relaxed), self.bytes_max),
+            Some(_) => self.depths.ingest.room(to, group),
         }
     }
 }

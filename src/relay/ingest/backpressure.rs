@@ -60,8 +60,7 @@ impl Relay {
         if let Some(cluster) = &self.cluster {
             return cluster.room().min(out.out().admits(ACTIVITY.group));
         }
-        let rooms = self.shared.owners.every_core().map(|core| out.ingest_room(core, ACTIVITY.group));
-        rooms.fold(out.out().admits(ACTIVITY.group), Admits::min)
+        out.least_ingest_room(ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
     }
 
     /// Resumes the parked WebSockets that may publish again.

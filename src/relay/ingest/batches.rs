@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
+use crate::protocol::owners::CoreMask;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
 use crate::relay::mail::claim::ClaimNote;
@@ -17,15 +18,23 @@ use crate::relay::shared::Shared;
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// The events of one POST, of merged POSTs, or the unsent events of all WebSockets, by owner.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Batches {
+    /// The core that received the events.
+    core: CoreId,
     /// Ends at the highest owner that has had an event.
     by_owner: Vec<VecDeque<Box<OwnedBatch>>>,
+    /// The owners that have a batch, so that no step visits the others.
+    owners: CoreMask,
     events: u32,
     bytes: usize,
 }
 
 impl Batches {
+    pub(super) const fn new(core: CoreId) -> Self {
+        Self { core, by_owner: Vec::new(), owners: CoreMask::NONE, events: 0, bytes: 0 }
+    }
+
     /// Returns the core that orders an event.
     pub(super) fn owner_of(shared: &Shared, event: &Event<'_>) -> CoreId {
         shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()))
@@ -43,7 +52,7 @@ impl Batches {
 
     #[must_use]
     pub(super) fn is_empty(&self) -> bool {
-        self.by_owner.iter().all(VecDeque::is_empty)
+        self.owners.is_empty()
     }
 
     /// Adds an event to its owner's last batch, and sets the event index in `claim`.
@@ -67,12 +76,13 @@ impl Batches {
         claim: Option<ClaimNote>,
         publisher: Option<&Principal>,
     ) -> usize {
+        self.owners.insert(owner);
         let owner = usize::from(owner.0);
         if owner >= self.by_owner.len() {
             self.by_owner.resize_with(owner + 1, VecDeque::new);
         }
         let bytes = event.raw().len();
-        let batch = open_batch(shared, &mut self.by_owner[owner], bytes);
+        let batch = open_batch(shared, self.core, &mut self.by_owner[owner], bytes);
         if let Some(claim) = claim {
             batch.claims.push(ClaimNote { event: u32::try_from(batch.batch.len()).unwrap_or(u32::MAX), ..claim });
         }
@@ -88,18 +98,20 @@ impl Batches {
 
     /// Returns all batches, owner by owner.
     pub(super) fn iter(&self) -> impl Iterator<Item = (CoreId, &OwnedBatch)> {
-        let owners = (0u16..).map(CoreId).zip(&self.by_owner);
-        owners.flat_map(|(owner, batches)| batches.iter().map(move |batch| (owner, &**batch)))
+        let of = |owner: CoreId| self.by_owner[usize::from(owner.0)].iter().map(move |batch| (owner, &**batch));
+        self.owners.iter().flat_map(of)
     }
 
     /// Assigns recency ticks to the events and `receipt` to the batches. Returns the number of batches.
     pub(super) fn seal(&mut self, shared: &Shared, receipt: Receipt) -> usize {
         let first_tick = shared.take_ticks(self.events as usize);
         let mut sealed = 0;
-        for batch in self.by_owner.iter_mut().flatten() {
-            batch.first_tick = first_tick;
-            batch.acknowledge = Some(receipt);
-            sealed += 1;
+        for owner in self.owners.iter() {
+            for batch in &mut self.by_owner[usize::from(owner.0)] {
+                batch.first_tick = first_tick;
+                batch.acknowledge = Some(receipt);
+                sealed += 1;
+            }
         }
         sealed
     }
@@ -110,22 +122,57 @@ impl Batches {
         mut offer: impl FnMut(CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>>,
     ) -> bool {
         let mut taken = false;
-        for (owner, batches) in (0u16..).map(CoreId).zip(&mut self.by_owner) {
+        for owner in self.owners.iter() {
+            let batches = &mut self.by_owner[usize::from(owner.0)];
             if let Some(batch) = batches.pop_front() {
                 match offer(owner, batch) {
                     None => taken = true,
                     Some(batch) => batches.push_front(batch),
                 }
             }
+            if batches.is_empty() {
+                self.owners.remove(owner);
+            }
         }
         taken
     }
 
-    /// Removes all batches, owner by owner, and resets the counts.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = (CoreId, Box<OwnedBatch>)> {
+    /// Passes all batches to `take`, owner by owner, and resets the counts.
+    pub(super) fn drain(&mut self, mut take: impl FnMut(CoreId, Box<OwnedBatch>)) {
         (self.events, self.bytes) = (0, 0);
-        let owners = (0u16..).map(CoreId).zip(&mut self.by_owner);
-        owners.flat_map(|(owner, batches)| batches.drain(..).map(move |batch| (owner, batch)))
+        for owner in std::mem::take(&mut self.owners).iter() {
+            while let Some(batch) = self.by_owner[usize::from(owner.0)].pop_front() {
+                take(owner, batch);
+            }
+        }
+    }
+}
+
+/// Keeps the tables of POSTs that have been sent, so that the next POSTs need not allocate theirs.
+#[derive(Debug)]
+pub(super) struct SpareTables {
+    core: CoreId,
+    tables: Vec<Batches>,
+}
+
+impl SpareTables {
+    const TABLES_MAX: usize = 4;
+
+    pub(super) const fn new(core: CoreId) -> Self {
+        Self { core, tables: Vec::new() }
+    }
+
+    /// Returns an empty table.
+    pub(super) fn take(&mut self) -> Batches {
+        self.tables.pop().unwrap_or_else(|| Batches::new(self.core))
+    }
+
+    /// Keeps a table if there is capacity. Any batches in it are dropped.
+    pub(super) fn put(&mut self, mut table: Batches) {
+        if self.tables.len() < Self::TABLES_MAX {
+            table.drain(|_, _| {});
+            self.tables.push(table);
+        }
     }
 }
 
@@ -141,6 +188,7 @@ fn set_next_publisher(owned: &mut OwnedBatch, publisher: Option<&Principal>) {
 /// Returns the last batch, after appending a new one if the event would not fit.
 fn open_batch<'a>(
     shared: &Shared,
+    core: CoreId,
     batches: &'a mut VecDeque<Box<OwnedBatch>>,
     event_bytes: usize,
 ) -> &'a mut OwnedBatch {
@@ -150,7 +198,7 @@ fn open_batch<'a>(
             || (!last.batch.is_empty() && last.batch.bytes_len() + event_bytes > bytes_max)
     });
     if full {
-        batches.push_back(Box::default());
+        batches.push_back(shared.spare_batches(core).take());
     }
     let last = batches.len() - 1;
     &mut batches[last]

@@ -1,18 +1,19 @@
 //! Merges the single-event POSTs of one event loop iteration, so that they share one batch per owner.
 //!
-//! A batch costs several allocations and three messages, whatever its size. With many publishers that each send one
+//! A batch costs up to three messages, whatever its size. With many publishers that each send one
 //! event per request, that is more than buffering the event costs.
 //!
 //! A POST is merged only while its owner's queue is free of backpressure, and its batch is then sent without a second
 //! check. Under backpressure each POST keeps its own batch, so that its publisher's allowance decides. A POST is
 //! answered when its owner acknowledges the batch, so it never waits for another owner.
 
-use std::collections::HashMap;
+use std::collections::VecDeque;
 
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
-use crate::relay::ingest::batches::{BATCH_BYTES, Batches};
+use crate::relay::ingest::batches::{BATCH_BYTES, Batches, SpareTables};
+use crate::relay::ingest::session_cap::Publishers;
 use crate::relay::mail::Receipt;
 use crate::relay::shared::Shared;
 
@@ -23,9 +24,11 @@ const STAGE_SHARE: usize = 4;
 const FEW_CORES: usize = 4;
 /// A core that wants one event of a batch looks up all of them. On many cores, that would outweigh the saving.
 const MANY_CORES_EVENTS_MAX: usize = 8;
+/// The entries that the empty queues of unacknowledged POSTs keep memory for, for all owners together.
+const IDLE_CAPACITY: usize = 1024;
 
 /// The single-event POSTs that share batches, until their owners acknowledge them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct MergedPosts {
     /// The events that are not sealed yet, in at most one batch per owner.
     open: Batches,
@@ -35,13 +38,18 @@ pub(super) struct MergedPosts {
     is_full: bool,
     /// The bytes of events merged in this iteration.
     iteration_bytes: usize,
-    /// The publishers of each unacknowledged batch, by job number and owner.
-    waiting: HashMap<(u64, CoreId), Vec<ConnId>>,
+    /// For each owner, the job number and publisher of each unacknowledged POST, in ascending order of jobs.
+    waiting: Box<[VecDeque<(u64, ConnId)>]>,
 }
 
 impl MergedPosts {
+    pub(super) fn new(core: CoreId, cores: usize) -> Self {
+        let waiting = (0..cores).map(|_| VecDeque::new()).collect();
+        Self { open: Batches::new(core), conns: Vec::new(), is_full: false, iteration_bytes: 0, waiting }
+    }
+
     pub(super) fn is_idle(&self) -> bool {
-        self.conns.is_empty() && self.waiting.is_empty()
+        self.conns.is_empty() && self.waiting.iter().all(VecDeque::is_empty)
     }
 
     /// Returns whether [`MergedPosts::seal`] must be called before the next event is added.
@@ -81,16 +89,16 @@ impl MergedPosts {
     }
 
     /// Seals the events added since the last call as job `number`. Returns their batches, if there are any.
-    pub(super) fn seal(&mut self, shared: &Shared, number: u64) -> Option<Batches> {
+    pub(super) fn seal(&mut self, shared: &Shared, number: u64, spare: &mut SpareTables) -> Option<Batches> {
         if self.conns.is_empty() {
             return None;
         }
-        let mut batches = std::mem::take(&mut self.open);
+        let mut batches = std::mem::replace(&mut self.open, spare.take());
         batches.seal(shared, Receipt::Post(number));
         for (owner, batch) in batches.iter() {
-            let publishers = batch.ordinals.iter().map(|&ordinal| self.conns[ordinal as usize]).collect();
-            let replaced = self.waiting.insert((number, owner), publishers);
-            debug_assert!(replaced.is_none(), "merged POSTs must have one batch per owner");
+            let waiting = &mut self.waiting[usize::from(owner.0)];
+            debug_assert!(waiting.back().is_none_or(|(job, _)| *job < number), "each owner must get one batch");
+            waiting.extend(batch.ordinals.iter().map(|&ordinal| (number, self.conns[ordinal as usize])));
         }
         self.conns.clear();
         self.is_full = false;
@@ -98,7 +106,15 @@ impl MergedPosts {
     }
 
     /// Returns the publishers of a batch that `owner` has acknowledged, or `None` if job `number` is an ordinary POST.
-    pub(super) fn take_acknowledged(&mut self, number: u64, owner: CoreId) -> Option<Vec<ConnId>> {
-        self.waiting.remove(&(number, owner))
+    pub(super) fn take_acknowledged(&mut self, number: u64, owner: CoreId) -> Option<Publishers> {
+        let idle_capacity = IDLE_CAPACITY / self.waiting.len();
+        let waiting = self.waiting.get_mut(usize::from(owner.0))?;
+        let start = waiting.partition_point(|(job, _)| *job < number);
+        let end = waiting.partition_point(|(job, _)| *job <= number);
+        let publishers = (start < end).then(|| waiting.drain(start..end).map(|(_, conn)| conn).collect());
+        if waiting.is_empty() {
+            waiting.shrink_to(idle_capacity);
+        }
+        publishers
     }
 }

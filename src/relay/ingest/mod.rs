@@ -37,9 +37,9 @@ use crate::wire::ndjson::{LINE_COST, is_blank};
 use super::error::Code;
 use super::event::{Event, EventFault, Parser, Scope, SlicedParse};
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::relay::ingest::batches::Batches;
+use crate::relay::ingest::batches::{Batches, SpareTables};
 use crate::relay::ingest::merged::MergedPosts;
-use crate::relay::ingest::session_cap::{DeferredReply, OwedEvictions};
+use crate::relay::ingest::session_cap::{DeferredReply, OwedEvictions, Publishers};
 use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, OwnerInput, Receipt};
 use crate::relay::shared::Shared;
@@ -120,6 +120,9 @@ pub struct Ingest {
     /// The unacknowledged POSTs, by job number.
     waiting: HashMap<u64, WaitingPost>,
     merged: MergedPosts,
+    spare_tables: SpareTables,
+    /// The bodies that have been parsed in this iteration.
+    spent_bodies: Vec<Vec<u8>>,
     /// WebSocket events that have not been sent yet.
     websocket_events: Batches,
     /// Frames that wait for `websocket_events`. They join the barrier when those are sent.
@@ -132,14 +135,16 @@ pub struct Ingest {
 
 impl Ingest {
     #[must_use]
-    pub fn new(cores: usize) -> Self {
+    pub fn new(core: CoreId, cores: usize) -> Self {
         Self {
             jobs: VecDeque::new(),
             ready: VecDeque::new(),
             next_job: 0,
             waiting: HashMap::new(),
-            merged: MergedPosts::default(),
-            websocket_events: Batches::default(),
+            merged: MergedPosts::new(core, cores),
+            spare_tables: SpareTables::new(core),
+            spent_bodies: Vec::new(),
+            websocket_events: Batches::new(core),
             replies: Vec::new(),
             barrier: Barrier::new(cores),
             event_bytes_max: usize::MAX,
@@ -206,7 +211,7 @@ impl Ingest {
             excess_count: None,
             event_bytes_max: self.event_bytes_max,
             large: None,
-            batches: Batches::default(),
+            batches: self.spare_tables.take(),
         });
     }
 
@@ -235,28 +240,40 @@ impl Ingest {
             });
             // The last line may exceed the remaining budget.
             budget = budget.saturating_sub((given - left).max(taken));
+            if matches!(parsed, Ok(ParseProgress::Partial)) {
+                self.jobs.push_back(job);
+                continue;
+            }
+            let ParsingPost { number, conn, lines, excess_count, batches, .. } = job;
+            self.spent_bodies.push(lines.into_body());
             match parsed {
-                Ok(ParseProgress::Merged) if self.merged.is_full() => self.queue_merged(shared),
-                Ok(ParseProgress::Merged) => {}
-                Ok(ParseProgress::Complete) if job.batches.events() == 0 => empty.push(job.conn),
-                Ok(ParseProgress::Complete) => self.queue_post(shared, job),
-                Ok(ParseProgress::Partial) => self.jobs.push_back(job),
+                Ok(ParseProgress::Complete) if batches.events() > 0 => {
+                    self.queue_post(shared, number, conn, batches);
+                    continue;
+                }
+                Ok(ParseProgress::Complete) => empty.push(conn),
+                Ok(_) if self.merged.is_full() => self.queue_merged(shared),
+                Ok(_) => {}
                 Err(refusal) => {
-                    let figures =
-                        job.excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
+                    let figures = excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
                     let response = refusal.response_with(Vec::new(), figures.as_slice().as_flattened());
-                    refused.push((job.conn, refusal.code, response));
+                    refused.push((conn, refusal.code, response));
                 }
             }
+            self.spare_tables.put(batches);
         }
         self.queue_merged(shared);
         PostParseOutcome { refused, empty, largest }
     }
 
+    /// Returns a body that [`Ingest::parse`] has finished with.
+    pub(in crate::relay) fn take_spent_body(&mut self) -> Option<Vec<u8>> {
+        self.spent_bodies.pop()
+    }
+
     /// Seals a validated POST and queues it for sending, after the merged POSTs that were parsed before it.
-    fn queue_post(&mut self, shared: &Shared, job: ParsingPost) {
+    fn queue_post(&mut self, shared: &Shared, number: u64, conn: ConnId, mut batches: Batches) {
         self.queue_merged(shared);
-        let ParsingPost { number, conn, mut batches, .. } = job;
         let missing = batches.seal(shared, Receipt::Post(number));
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
         self.waiting
@@ -266,7 +283,7 @@ impl Ingest {
 
     /// Seals the merged POSTs, if there are any, and queues them for sending.
     fn queue_merged(&mut self, shared: &Shared) {
-        if let Some(batches) = self.merged.seal(shared, self.next_job) {
+        if let Some(batches) = self.merged.seal(shared, self.next_job, &mut self.spare_tables) {
             self.next_job += 1;
             self.ready.push_back(ValidatedPost { conn: None, batches });
         }
@@ -283,7 +300,9 @@ impl Ingest {
             let Some(mut job) = self.ready.pop_front() else { return };
             let taken = job.batches.offer_each(|owner, batch| offer(job.conn, owner, batch));
             refused = if taken { 0 } else { refused + 1 };
-            if !job.batches.is_empty() {
+            if job.batches.is_empty() {
+                self.spare_tables.put(job.batches);
+            } else {
                 self.ready.push_back(job);
             }
         }
@@ -313,7 +332,7 @@ impl Ingest {
 
     /// Records that an owner could not store a POST's batch, before it acknowledges the batch. Returns the publishers
     /// of merged POSTs, which the caller must refuse. Any other POST is refused after its last acknowledgement.
-    pub(in crate::relay) fn fail_post(&mut self, job: u64, owner: CoreId) -> Vec<ConnId> {
+    pub(in crate::relay) fn fail_post(&mut self, job: u64, owner: CoreId) -> Publishers {
         if let Some(waiting) = self.waiting.get_mut(&job) {
             waiting.has_failed = true;
         }
@@ -379,10 +398,10 @@ impl Ingest {
             return;
         }
         self.websocket_events.seal(shared, Receipt::Live);
-        for (owner, batch) in self.websocket_events.drain() {
+        self.websocket_events.drain(|owner, batch| {
             self.barrier.hand_over(usize::from(owner.0));
             take(owner, OwnerInput::Events(batch));
-        }
+        });
         self.move_replies_to_barrier();
     }
 }
@@ -477,11 +496,7 @@ pub(in crate::relay) fn unstored_response() -> Response {
 }
 
 pub(in crate::relay) fn accepted_response(count: u32) -> Response {
-    match count {
-        // The most frequent response needs no formatting and no allocation for its body.
-        1 => json_response(202, Vec::new(), br#"{"accepted":1}"#.as_slice()),
-        _ => json_response(202, Vec::new(), format!("{{\"accepted\":{count}}}").into_bytes()),
-    }
+    json_response(202, Vec::new(), format!("{{\"accepted\":{count}}}").into_bytes())
 }
 
 /// Returns whether a line holds only Unicode white space or byte order marks, which the reference relay skips.
@@ -540,16 +555,16 @@ mod tests {
 
     #[test]
     fn single_event_posts_share_a_batch_and_keep_their_order_among_other_posts() {
-        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(1));
+        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(CoreId(0), 1));
         let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(event_of);
         let bodies = [a.clone(), format!("{a}\n{{"), format!("{b}\n"), format!("{c}\n{d}"), e];
         let offered = post(&mut ingest, &shared, &bodies, true);
         assert_eq!(sizes(&offered), [(None, 2), (Some(conn(3)), 2), (None, 1)]);
         assert_eq!(offered.iter().map(|(.., owned)| owned.first_tick).collect::<Vec<_>>(), [1, 3, 5]);
         let answers = [
-            DeferredReply::Accepted(vec![conn(0), conn(2)]),
+            DeferredReply::Accepted(vec![conn(0), conn(2)].into()),
             DeferredReply::Response(conn(3), accepted_response(2)),
-            DeferredReply::Accepted(vec![conn(4)]),
+            DeferredReply::Accepted(vec![conn(4)].into()),
         ];
         for ((_, owner, owned), answer) in offered.into_iter().zip(answers) {
             assert!(!ingest.is_idle());
@@ -564,8 +579,8 @@ mod tests {
         let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
         let (shared, bodies) = (Shared::new(limits, 1, false), vec![event_of("a"); 20]);
         let alone = |slots: std::ops::Range<usize>| slots.map(|slot| (Some(conn(slot)), 1)).collect::<Vec<_>>();
-        assert_eq!(sizes(&post(&mut Ingest::new(1), &shared, &bodies, false)), alone(0..20));
-        let (merged, mut ingest) = (1024 / bodies[0].len(), Ingest::new(1));
+        assert_eq!(sizes(&post(&mut Ingest::new(CoreId(0), 1), &shared, &bodies, false)), alone(0..20));
+        let (merged, mut ingest) = (1024 / bodies[0].len(), Ingest::new(CoreId(0), 1));
         for _iteration in 0..2 {
             let offered = post(&mut ingest, &shared, &bodies, true);
             assert_eq!(sizes(&offered), [vec![(None, merged)], alone(merged..20)].concat());
@@ -574,7 +589,7 @@ mod tests {
 
     #[test]
     fn each_merged_post_is_answered_once_by_its_own_owner() {
-        let (shared, mut ingest) = (Shared::new(Limits::default(), 8, false), Ingest::new(8));
+        let (shared, mut ingest) = (Shared::new(Limits::default(), 8, false), Ingest::new(CoreId(0), 8));
         let bodies: Vec<_> = (0..200).map(|slot| event_of(&slot.to_string())).collect();
         let mut answered = Vec::new();
         for (_, owner, owned) in post(&mut ingest, &shared, &bodies, true).into_iter().rev() {
@@ -582,7 +597,7 @@ mod tests {
             let publishers: Vec<_> =
                 owned.batch.events().map(|event| conn(event.session().unwrap().parse().unwrap())).collect();
             let due = ingest.admitted(owner, owned.acknowledge.unwrap(), 0).unwrap();
-            assert_eq!(due.answer, Some(DeferredReply::Accepted(publishers.clone())));
+            assert_eq!(due.answer, Some(DeferredReply::Accepted(publishers.clone().into())));
             answered.extend(publishers);
         }
         answered.sort_unstable();
@@ -592,7 +607,7 @@ mod tests {
 
     #[test]
     fn pongs_wait_for_unsent_websocket_events_without_splitting_their_batch() {
-        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(1));
+        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(CoreId(0), 1));
         for slot in 0..2 {
             with_event(r#""type":"run.started","session":"a","seq":1"#, |event| {
                 ingest.push_websocket_event(&shared, event, None, None);
@@ -614,7 +629,7 @@ mod tests {
 
     #[test]
     fn owed_evictions_merge_with_earlier_ones_but_not_with_a_reply() {
-        let mut ingest = Ingest::new(1);
+        let mut ingest = Ingest::new(CoreId(0), 1);
         ingest.barrier.hand_over(0);
         let conn = ConnId { slot: 1, generation: 0 };
         ingest.schedule_evictions(1);

@@ -27,16 +27,21 @@
 
 use std::collections::VecDeque;
 
+use smallvec::SmallVec;
+
 use crate::engine::service::{ConnId, CoreId, Response};
 
 use crate::relay::shared::Shared;
+
+/// The connections of the POSTs that shared a batch.
+pub type Publishers = SmallVec<[ConnId; 4]>;
 
 /// A deferred reply to a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DeferredReply {
     Response(ConnId, Response),
     /// The 202 for each of several POSTs of one event.
-    Accepted(Vec<ConnId>),
+    Accepted(Publishers),
     /// A WebSocket frame, after which reading from the connection resumes.
     Frame(ConnId, Vec<u8>),
 }

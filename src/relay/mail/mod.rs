@@ -20,6 +20,7 @@ pub(crate) mod notice;
 pub mod page;
 pub(crate) mod progress;
 pub mod share;
+pub(crate) mod spare;
 pub(crate) mod walk;
 
 use std::collections::VecDeque;
@@ -209,6 +210,16 @@ pub struct OwnedBatch {
 }
 
 impl OwnedBatch {
+    /// Restores the default values, and keeps the memory for events.
+    fn clear(&mut self) {
+        let (mut batch, mut ordinals) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.ordinals));
+        let mut publishers = std::mem::take(&mut self.publishers);
+        batch.clear();
+        ordinals.clear();
+        publishers.clear();
+        *self = Self { batch, ordinals, publishers, ..Self::default() };
+    }
+
     /// Returns the scoped principal that published the event at `index`.
     #[inline]
     pub(crate) fn publisher(&self, index: usize) -> Option<&Arc<PrincipalUsage>> {

@@ -50,6 +50,7 @@ use crate::relay::mail::cluster::ClusterLink;
 use crate::relay::mail::erase::Erasure;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::SessionNote;
+use crate::relay::mail::spare::LentBatches;
 use crate::relay::mail::{Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQueue, Routed, SubRef};
 use crate::relay::owner::activity::SessionActivity;
 use crate::relay::owner::archiving::OwnerArchive;
@@ -125,6 +126,7 @@ pub struct Owner {
     inputs: VecDeque<(CoreId, OwnerInput)>,
     waiting_bytes: usize,
     current: Option<BatchInProgress>,
+    lent: LentBatches,
     is_blocked: bool,
     arrival: u64,
     /// In a cluster, the arrival number up to which the stream has been read, whichever owners its events were for.
@@ -161,6 +163,7 @@ impl Owner {
             inputs: VecDeque::new(),
             waiting_bytes: 0,
             current: None,
+            lent: LentBatches::default(),
             is_blocked: false,
             arrival: 0,
             progress: 0,
@@ -492,14 +495,20 @@ impl Owner {
     }
 
     /// Sends a buffered batch to the interested cores, then acknowledges it.
-    fn finish(&self, sent: &mut RelayMailQueue, current: BatchInProgress) {
-        let BatchInProgress { from, batch, owed, notes, interested, .. } = current;
-        let OwnedBatch { batch, acknowledge, routed, .. } = *batch;
+    fn finish(&mut self, sent: &mut RelayMailQueue, current: BatchInProgress) {
+        let BatchInProgress { from, batch: mut owned, owed, notes, interested, .. } = current;
+        let OwnedBatch { acknowledge, routed, .. } = *owned;
         let except = routed.map(|routed| routed.target);
         if self.shared.owners.cores() > 1 {
             self.shared.status(self.core).publish_batch(self.arrival, interested);
         }
-        let fanout = Arc::new(Fanout { owner: self.core, batch, arrival: self.arrival, notes, except });
+        let batch = std::mem::take(&mut owned.batch);
+        let (fanout, spent) = self.lent.lend(Fanout { owner: self.core, batch, arrival: self.arrival, notes, except });
+        owned.batch = spent;
+        // In a cluster, batches come from another thread.
+        if from != CoreId::OUTSIDE {
+            self.shared.spare_batches(from).put(owned);
+        }
         sent.extend(interested.iter().map(|core| (core, RelayMail::Fanout(Arc::clone(&fanout)))));
         if let Some(Routed { sender: (core, conn), .. }) = routed {
             sent.push_back((core, RelayMail::CommandAnswer { conn, refused: None, owed }));

@@ -14,8 +14,10 @@
 //! Invariant: `start ≤ checked ≤ line_start ≤ scanned ≤ input length`.
 
 use std::mem::MaybeUninit;
+use std::ops::Range;
 
 use memchr::memchr2;
+use smallvec::SmallVec;
 
 use super::fault::{HeadFault, Version};
 use super::framing::{FieldFacts, Framing};
@@ -52,8 +54,13 @@ pub struct RequestHead<'a> {
     pub expect_continue: bool,
     /// Whether an HTTP/1.1 client sent any other expectation, which gets status 417.
     pub expect_other: bool,
-    fields: Vec<(&'a str, &'a [u8])>,
+    lines: &'a [u8],
+    /// Where each header's name and value are in `lines`. References would make this type invariant in `'a`.
+    fields: SmallVec<[[Range<u32>; 2]; INLINE_FIELDS]>,
 }
+
+/// A head with up to this many headers needs no allocation.
+const INLINE_FIELDS: usize = 16;
 
 impl<'a> RequestHead<'a> {
     /// Decodes a complete head with the default limits. Returns `None` if it is incomplete or invalid.
@@ -73,12 +80,21 @@ impl<'a> RequestHead<'a> {
 
     /// Iterates over the values of all headers named `name`, ignoring case.
     pub fn fields_named<'s>(&'s self, name: &'s str) -> impl Iterator<Item = &'a [u8]> + 's {
-        self.fields.iter().filter(move |(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| *v)
+        self.fields.iter().filter(move |[own, _]| self.is_name(own, name)).map(|[_, value]| self.part(value))
+    }
+
+    fn part(&self, range: &Range<u32>) -> &'a [u8] {
+        self.lines.get(range.start as usize..range.end as usize).unwrap_or_default()
+    }
+
+    #[inline]
+    fn is_name(&self, range: &Range<u32>, name: &str) -> bool {
+        (range.end - range.start) as usize == name.len() && self.part(range).eq_ignore_ascii_case(name.as_bytes())
     }
 
     /// Returns a copy without the headers named `name`.
     pub(crate) fn without_field(&self, name: &str) -> Self {
-        let fields = self.fields.iter().filter(|(own, _)| !own.eq_ignore_ascii_case(name)).copied().collect();
+        let fields = self.fields.iter().filter(|[own, _]| !self.is_name(own, name)).cloned().collect();
         Self { fields, ..*self }
     }
 
@@ -99,11 +115,11 @@ impl<'a> RequestHead<'a> {
         }
         let version = if minor == 0 { Version::Http10 } else { Version::Http11 };
         let mut facts = FieldFacts::default();
-        let mut fields = Vec::with_capacity(request.headers.len());
+        let mut fields = SmallVec::new();
         for header in request.headers.iter() {
             let value = header.value.trim_ascii();
             facts.note(header.name, value)?;
-            fields.push((header.name, value));
+            fields.push([range_in(lines, header.name.as_bytes()), range_in(lines, value)]);
         }
         facts.require_host(version)?;
         // RFC 9110 §10.1.1: ignore an HTTP/1.0 client's expectations.
@@ -116,9 +132,16 @@ impl<'a> RequestHead<'a> {
             keep_alive: facts.persists(version),
             expect_continue: http11 && facts.expect_continue,
             expect_other: http11 && facts.expect_other,
+            lines,
             fields,
         })
     }
+}
+
+/// Returns where `part`, which is empty or a subslice of `whole`, lies in it.
+fn range_in(whole: &[u8], part: &[u8]) -> Range<u32> {
+    let start = if part.is_empty() { 0 } else { part.as_ptr().addr() - whole.as_ptr().addr() };
+    start as u32..(start + part.len()) as u32
 }
 
 /// Decodes the head that `bytes` begin with. Use [`HeadSearch`] if it may arrive in pieces.
@@ -309,7 +332,8 @@ mod tests {
                 fields: value
                     .fields
                     .iter()
-                    .map(|(name, value)| format!("{name}={};", String::from_utf8_lossy(value)))
+                    .map(|field| field.each_ref().map(|range| String::from_utf8_lossy(value.part(range))))
+                    .map(|[name, value]| format!("{name}={value};"))
                     .collect(),
                 consumed,
             },

@@ -112,7 +112,8 @@ impl<S: Service> ServiceHost<S> {
     /// Passes a request to the service, unless it must wait. Returns `None` if the engine has refused the request.
     fn decide_request(&mut self, id: ConnId, head: &RequestHead<'_>) -> Option<Verdict> {
         self.context_mut().resources.log.note_request(id, head);
-        let terms = self.service().terms(Some(head));
+        let fields = self.context_mut().resources.spare.take_fields();
+        let terms = self.service().terms_in(Some(head), fields);
         let route = if terms.endpoint == Endpoint::Other { self.service().route_label(head) } else { None };
         let is_passed_on = self.passes_to_service(LateInput::Request(head));
         let compresses = self.context().resources.core_settings.compression;
@@ -178,9 +179,10 @@ impl<S: Service> ServiceHost<S> {
 
     fn read_body(&mut self, id: ConnId, tag: u32, bytes_max: usize, body_has_begun: bool) {
         let (now, body_time) = (self.now(), self.context().resources.limits.body_time);
+        let buffer = self.context_mut().resources.spare.take_body();
         let Some(mut conn) = self.find(id) else { return };
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
-        match protocol.read_body(tag, bytes_max, now, body_time) {
+        match protocol.read_body(tag, buffer, bytes_max, now, body_time) {
             Ok(client_waits) => {
                 conn.set_deadline(now.after(body_time));
                 if client_waits && !body_has_begun {
