@@ -12,7 +12,8 @@
 //! 2. *Accept* new connections. A core with many more connections than another passes new ones to that core.
 //! 3. *Expire.* Fire the expired timers. Postpone those whose connection has pending I/O, so that a client whose data
 //!    has just arrived is not disconnected.
-//! 4. *Read* from readable connections, and pass decoded requests and messages to the service.
+//! 4. *Read* from readable connections, and pass decoded requests and messages to the service. Then move the
+//!    connections that the service wants to continue on another core.
 //! 5. *Exchange* messages with other cores. Process all incoming events for consumers, and a limited amount of client
 //!    input that other cores have forwarded.
 //! 6. *Work.* Call [`Service::on_turn`], then send the messages that the service has produced for other cores.
@@ -38,6 +39,7 @@
 //! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
 //! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_scan.rs`, `connections/flush/rationed.rs` |
 //! | Handling a new subscription before a publish request that arrives with it | `connections/opening.rs` |
+//! | Moving a connection to another core | `core/moving.rs`, `connections/moving.rs`, `handover.rs` |
 //! | Compression and the write delay | `compression.rs`, `connections/flush/compressed.rs`, `connections/delay.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
@@ -49,7 +51,7 @@ mod compression;
 mod connection;
 mod connections;
 mod core;
-
+mod handover;
 mod limit_warnings;
 mod listener;
 mod mailbox;
@@ -81,8 +83,8 @@ pub(crate) use thread::ThreadGroup;
 pub use thread::spawn;
 
 use self::clock::Clock;
-use self::core::accept::SocketHandover;
 use self::core::{Core, CoreParts};
+use self::handover::Handover;
 use self::mailbox::depths::MailDepths;
 use self::mailbox::{Inbox, Mailbox};
 use self::process::Process;
@@ -167,14 +169,13 @@ impl EngineHandle {
     pub(crate) fn connect(&self) -> Result<UnixStream, Error> {
         let (client, server) = UnixStream::pair()?;
         server.set_nonblocking(true)?;
-        let handover_senders =
-            self.0.handover_senders.get().filter(|_| !self.is_draining()).ok_or(ErrorKind::ConnectionRefused)?;
-        let core = self.0.assign_core(CoreId(0)).ok_or(ErrorKind::ConnectionRefused)?;
-        if handover_senders[usize::from(core.0)].send(TcpStream::from(OwnedFd::from(server))).is_err() {
-            self.0.release_connection(core);
+        if self.is_draining() || self.0.handover_senders.get().is_none() {
             return Err(ErrorKind::ConnectionRefused.into());
         }
-        self.rouse(core);
+        let core = self.0.assign_core(CoreId(0)).ok_or(ErrorKind::ConnectionRefused)?;
+        if !self.0.hand_over(core, Handover::Accepted(TcpStream::from(OwnedFd::from(server)))) {
+            return Err(ErrorKind::ConnectionRefused.into());
+        }
         Ok(client)
     }
 
@@ -302,12 +303,11 @@ impl<M: Mail> Bound<M> {
         let Self { address, process, core_io, mut rings, metrics, is_watched, .. } = self;
         let cores = core_io.len();
         let (to, incoming): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
-        process.handover_senders.get_or_init(|| to.clone());
+        process.handover_senders.get_or_init(|| to);
         let clock = Clock::start();
         let mut ready = Vec::with_capacity(cores);
-        for (core, (core_io, incoming)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
+        for (core, (core_io, handovers)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
             let CoreIo { poll, listeners, mailbox } = core_io;
-            let handover = SocketHandover { to: to.clone(), incoming };
             let (metrics, feature_metrics) =
                 (metrics.core(usize::from(core.0)), metrics.core_features(usize::from(core.0)));
             let process = process.clone();
@@ -317,7 +317,7 @@ impl<M: Mail> Bound<M> {
                 listeners,
                 process,
                 mailbox,
-                handover,
+                handovers,
                 metrics,
                 feature_metrics,
                 clock,

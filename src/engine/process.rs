@@ -11,10 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use crossbeam_channel::Sender;
-use mio::net::{TcpListener, TcpStream};
+use mio::net::TcpListener;
 use rustls::ServerConfig;
 
 use crate::base::time::{Deadline, Now};
+use crate::engine::handover::{Handover, MoveCounts};
 use crate::engine::limit_warnings::LimitWarnings;
 use crate::engine::mailbox::Inbox;
 use crate::engine::mailbox::wakeup::{Awaited, notify, recount};
@@ -59,8 +60,9 @@ pub(super) struct Process {
     /// Set before the cores start if TCP connections must use TLS.
     pub(super) tls: OnceLock<Arc<ServerConfig>>,
     pub(super) proxy: ProxyPolicy,
-    /// Passes new connections to each core. Set when the cores start.
-    pub(super) handover_senders: OnceLock<Vec<Sender<TcpStream>>>,
+    /// Passes connections to each core. Set when the cores start.
+    pub(super) handover_senders: OnceLock<Vec<Sender<Handover>>>,
+    pub(super) moves: MoveCounts,
     /// Indexed by core.
     pub(super) opening: Vec<OpeningStatus>,
 }
@@ -141,6 +143,7 @@ impl Process {
             limits,
             loads: inboxes.iter().map(|_| Load::default()).collect(),
             opening: inboxes.iter().map(|_| OpeningStatus::default()).collect(),
+            moves: MoveCounts::new(inboxes.len()),
             inboxes,
             connections: AtomicUsize::new(0),
             receiving_bytes: AtomicUsize::new(0),
@@ -202,6 +205,27 @@ impl Process {
         if let Some(load) = self.load(core) {
             load.connections.fetch_sub(1, Ordering::Relaxed);
         }
+    }
+
+    /// Counts a connection for the core `to` instead of `from`.
+    pub(super) fn move_load(&self, from: CoreId, to: CoreId) {
+        if let Some((from, to)) = self.load(from).zip(self.load(to)) {
+            from.connections.fetch_sub(1, Ordering::Relaxed);
+            to.connections.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Passes a connection to the core that it is counted for. If that core has exited, closes it and returns false.
+    pub(super) fn hand_over(&self, core: CoreId, handover: Handover) -> bool {
+        let index = usize::from(core.0);
+        let sender = self.handover_senders.get().and_then(|senders| senders.get(index));
+        let is_sent = sender.is_some_and(|sender| sender.send(handover).is_ok());
+        if is_sent {
+            self.inboxes[index].wake();
+        } else {
+            self.release_connection(core);
+        }
+        is_sent
     }
 
     /// Changes a connection's share of the receive budget from `before` to `now` bytes.

@@ -12,6 +12,7 @@
 
 mod lane;
 
+use std::any::Any;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt;
@@ -63,6 +64,9 @@ impl CoreId {
     /// The sender of messages that come from a thread other than a core, such as a database thread.
     pub const OUTSIDE: Self = Self(u16::MAX);
 }
+
+/// What a service knows of a connection that is on its way to another core.
+pub(crate) type MovedState = Box<dyn Any + Send>;
 
 /// The callbacks through which the engine runs one or more protocols on a core.
 pub trait Service {
@@ -153,6 +157,15 @@ pub trait Service {
 
     /// Reports that a connection is fully closed, and why.
     fn on_gone(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, ending: Ending);
+
+    /// Forgets a connection that leaves this core after [`Outbox::move_connection`], and returns its state. Neither
+    /// `on_closing` nor `on_gone` follows on this core.
+    fn on_move_out(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) -> MovedState {
+        Box::new(())
+    }
+
+    /// Takes over a connection from another core, under a new id. `state` is from [`Service::on_move_out`].
+    fn on_move_in(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _state: MovedState) {}
 
     /// Reports that a graceful shutdown has begun. From now on the service receives only the request bodies in flight,
     /// and the input that [`Service::hears_late`] accepts.
@@ -689,6 +702,13 @@ pub trait Outbox {
     /// Resumes reading from a paused connection. If called from [`Service::on_message`], this cancels a [`Flow::Park`]
     /// that the same callback returns.
     fn resume(&mut self, conn: ConnId);
+    /// Asks to continue a connection on the core `to`, starting with the current request or WebSocket `message`. Few
+    /// connections with the same `key` are moved at a time, and each only once. Returns whether the engine agrees. The
+    /// callback must then change nothing, and return [`Verdict::Defer`] or [`Flow::Park`]. The engine presents the
+    /// input again: on the other core or, if the move fails, on this one.
+    fn move_connection(&mut self, _conn: ConnId, _to: CoreId, _key: u16, _message: Option<&[u8]>) -> bool {
+        false
+    }
     /// Sets the connection's timer, replacing any earlier setting. Does nothing on a closing connection. If the client
     /// has sent no message yet, the engine reads its pending input before firing the timer.
     fn arm(&mut self, conn: ConnId, at: Deadline);

@@ -1,7 +1,7 @@
 //! Non-blocking system calls on a connection's socket. Unix sockets use the same type as TCP sockets.
 //!
-//! A socket is registered once, edge-triggered and for both directions. To pause input, a core stops reading and
-//! remembers the readiness.
+//! A socket is registered once per core, edge-triggered and for both directions. To pause input, a core stops reading
+//! and remembers the readiness.
 
 mod kernel_state;
 pub(super) mod proxy;
@@ -145,6 +145,11 @@ impl Socket {
     /// Registers for read and write events, until the socket is closed.
     pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         registry.register(&mut self.stream, token, Interest::READABLE | Interest::WRITABLE)
+    }
+
+    /// Reverses [`Self::register`], so that another core can register the socket.
+    pub(super) fn deregister(&mut self, registry: &Registry) -> io::Result<()> {
+        registry.deregister(&mut self.stream)
     }
 
     /// Returns the client's address from the PROXY protocol header, or else the peer's. Returns `None` for a Unix

@@ -53,7 +53,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let mut verdict = match self.admit(out, conn, head, target, stripped.is_some()) {
             Ok(AdmittedRequest { handler: Handler::Protocol(endpoint), segment, principal }) => {
                 let request = Request { head, target, segment, is_foreign: !self.cors.admits(head) };
-                self.protocols.on_request(out, conn, endpoint, &request, principal.as_ref())
+                let verdict = self.protocols.on_request(out, conn, endpoint, &request, principal.as_ref());
+                if let (Some(guard), Verdict::Defer) = (&mut self.guard, &verdict) {
+                    guard.keep_verification(conn);
+                }
+                verdict
             }
             Ok(AdmittedRequest { handler: Handler::Own(endpoint), principal, .. }) => {
                 self.protocols.release(conn);

@@ -106,9 +106,9 @@ mod tests {
             let text = head(fields);
             let head = RequestHead::decode_whole(text.as_bytes()).unwrap();
             assert_eq!(cors.admits(&head), may, "{fields}");
-            let mut fields = Vec::new();
-            cors.add_fields(Some(&head), &mut fields);
-            let told = fields.iter().any(|(name, _)| *name == "access-control-allow-origin");
+            let mut added = Vec::new();
+            cors.add_fields(Some(&head), &mut added);
+            let told = added.iter().any(|(name, _)| *name == "access-control-allow-origin");
             assert_eq!(told, may && !fields.is_empty(), "{fields}");
         }
     }

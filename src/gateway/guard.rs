@@ -24,7 +24,7 @@ use crate::protocol::moment::milliseconds;
 use crate::protocol::principal::TokenLapse;
 use crate::wire::http1::RequestHead;
 
-use tokens::{AuthLink, TokenResolver};
+use tokens::{AuthLink, DeferredToken, TokenResolver};
 
 /// How often a core compares the wall clock, which may jump, with the earliest expiry.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -72,6 +72,14 @@ struct GuardedRequest {
     _permits: Vec<ConnectionPermit>,
 }
 
+/// A connection's token and permits, on their way to another core.
+#[derive(Debug)]
+pub(super) struct MovedAccess {
+    request: GuardedRequest,
+    /// Set for an HTTP request, so that the other core need not verify its JWT again.
+    verified: Option<DeferredToken>,
+}
+
 #[derive(Debug)]
 pub(super) struct ClientGuard {
     tokens: TokenResolver,
@@ -89,18 +97,20 @@ pub(super) struct ClientGuard {
 impl ClientGuard {
     /// Creates a guard if the current settings need one.
     pub(super) fn if_needed(link: &Arc<AuthLink>) -> Option<Box<Self>> {
-        let usage = Arc::clone(&link.authority.usage);
-        (!link.authority.policy().is_empty() || usage.limits.address_connections.is_some()).then(|| {
-            let (tokens, requests) = (TokenResolver::new(Arc::clone(link)), ByConn::default());
-            Box::new(Self {
-                tokens,
-                usage,
-                requests,
-                check_at: Deadline(0),
-                earliest_expiry: u64::MAX,
-                scanned_version: 0,
-                scan: None,
-            })
+        let authority = &link.authority;
+        (!authority.policy().is_empty() || authority.usage.limits.address_connections.is_some())
+            .then(|| Self::new(link))
+    }
+
+    pub(super) fn new(link: &Arc<AuthLink>) -> Box<Self> {
+        Box::new(Self {
+            tokens: TokenResolver::new(Arc::clone(link)),
+            usage: Arc::clone(&link.authority.usage),
+            requests: ByConn::default(),
+            check_at: Deadline(0),
+            earliest_expiry: u64::MAX,
+            scanned_version: 0,
+            scan: None,
         })
     }
 
@@ -201,6 +211,32 @@ impl ClientGuard {
     pub(super) fn on_closing(&mut self, conn: ConnId) {
         self.leave(conn);
         self.tokens.forget(conn);
+    }
+
+    /// Keeps the token that has just admitted a request, because the request will be presented again.
+    pub(super) fn keep_verification(&mut self, conn: ConnId) {
+        if let Some(token) = self.requests.get(conn).and_then(|request| request.token.as_ref()) {
+            self.tokens.keep_last(conn, token);
+        }
+    }
+
+    /// Forgets a connection that leaves this core. It keeps its connection permits.
+    pub(super) fn move_out(&mut self, conn: ConnId) -> Option<MovedAccess> {
+        let verified = self.tokens.forget(conn);
+        Some(MovedAccess { request: self.requests.remove(conn)?, verified })
+    }
+
+    pub(super) fn move_in(&mut self, out: &dyn Outbox, conn: ConnId, access: MovedAccess) {
+        let MovedAccess { request, verified } = access;
+        if let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) {
+            // The scans of both cores may have missed the connection, so a lapsed token needs another one.
+            let is_valid = self.tokens.policy().0.check(token, milliseconds(out.time_of_day())).is_ok();
+            self.earliest_expiry = self.earliest_expiry.min(if is_valid { token.expires_ms } else { 0 });
+        }
+        if let Some(verified) = verified {
+            self.tokens.adopt(conn, verified);
+        }
+        self.requests.insert(conn, request);
     }
 
     pub(super) fn principal(&self, conn: ConnId) -> Option<&str> {

@@ -30,8 +30,8 @@ use tracing::info;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    ConnId, ConnName, CoreId, Ending, Flow, HttpFault, LateInput, Message, Outbox, Post, Response, Service, Terms,
-    Verdict, Who, Work,
+    ConnId, ConnName, CoreId, Ending, Flow, HttpFault, LateInput, Message, MovedState, Outbox, Post, Response, Service,
+    Terms, Verdict, Who, Work,
 };
 use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
@@ -95,6 +95,12 @@ impl<A: RefUnwindSafe, B: RefUnwindSafe, C: RefUnwindSafe> RefUnwindSafe for Gat
 enum Handler<E> {
     Own(routes::OwnEndpoint),
     Protocol(E),
+}
+
+/// The gateway's state for a connection that is on its way to another core.
+struct MovedClient {
+    access: Option<guard::MovedAccess>,
+    protocol: Option<protocols::MovedProtocol>,
 }
 
 type HandlerOf<A, B, C> = Handler<EndpointOf<A, B, C>>;
@@ -320,6 +326,22 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
 
     fn on_gone(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, ending: Ending) {
         self.protocols.on_gone(out, conn, ending);
+    }
+
+    fn on_move_out(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) -> MovedState {
+        let access = self.guard.as_mut().and_then(|guard| guard.move_out(conn));
+        Box::new(MovedClient { access, protocol: self.protocols.on_move_out(out, conn) })
+    }
+
+    fn on_move_in(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, state: MovedState) {
+        let Ok(client) = state.downcast::<MovedClient>() else { return };
+        if let Some((access, link)) = client.access.zip(self.auth.as_ref()) {
+            // This core may not have seen the reload that added scoped tokens yet.
+            self.guard.get_or_insert_with(|| ClientGuard::new(link)).move_in(out.out(), conn, access);
+        }
+        if let Some(protocol) = client.protocol {
+            self.protocols.on_move_in(out, conn, protocol);
+        }
     }
 
     fn on_drain(&mut self, out: &mut dyn Post<Self::Mail>) {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, Outbox, Post, Response, Verdict,
-    Who, Work,
+    Admits, ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, MovedState, Outbox, Post,
+    Response, Verdict, Who, Work,
 };
 use crate::limits::Limits;
 use crate::ops::metrics;
@@ -61,6 +61,10 @@ enum ProtocolSlot {
     Second,
     Third,
 }
+
+/// The protocol of a connection that is on its way to another core, and that protocol's state.
+#[derive(Debug)]
+pub(super) struct MovedProtocol(ProtocolSlot, MovedState);
 
 /// The protocols of one core.
 #[derive(Debug)]
@@ -273,6 +277,17 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         if let Some(which) = self.slot_of.remove(conn) {
             call!(self[which].on_gone(out, conn, ending));
         }
+    }
+
+    pub(super) fn on_move_out(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) -> Option<MovedProtocol> {
+        let which = self.slot_of.remove(conn)?;
+        Some(MovedProtocol(which, call!(self[which].on_move_out(out, conn))))
+    }
+
+    pub(super) fn on_move_in(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId, moved: MovedProtocol) {
+        let MovedProtocol(which, state) = moved;
+        self.slot_of.insert(conn, which);
+        call!(self[which].on_move_in(out, conn, state));
     }
 
     pub(super) fn on_mail(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, from: CoreId, mail: MailOf<A, B, C>) {

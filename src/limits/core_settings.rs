@@ -27,6 +27,8 @@ const HISTORY_BYTES: usize = 64 << 20;
 pub struct CoreSettings {
     /// Whether activity events are kept on disk.
     pub(crate) history: bool,
+    /// Whether a connection that uses one session moves to the core that owns that session.
+    pub(crate) session_affinity: bool,
     /// Whether SSE streams and WebSockets are compressed for clients that offer it.
     pub(crate) compression: bool,
     /// Shared compressors per core. Further groups of consumers get events compressed without history.
@@ -50,6 +52,7 @@ impl Default for CoreSettings {
     fn default() -> Self {
         Self {
             history: false,
+            session_affinity: true,
             compression: false,
             compressors_max: 32,
             long_frames_bytes_max: LONG_FRAMES_BYTES_MAX,

@@ -208,6 +208,15 @@
 //! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
 //!   `mailbox::depth_uses_the_weight_at_sending`.
 //!
+//! # Moving a connection
+//!
+//! - Before it handles a request or a WebSocket message, a protocol can ask to continue the connection on another core
+//!   ([`Outbox::move_connection`]). No message between cores may refer to the connection at that time, because its
+//!   [`ConnId`] changes.
+//! - The engine may refuse, or cancel a move that it has accepted. Either way the protocol gets the input once more,
+//!   and a connection is never moved twice. `affinity::every_kind_of_client_moves_once_and_loses_nothing`.
+//! - A protocol that asks for moves must implement [`Protocol::on_move_out`] and [`Protocol::on_move_in`].
+//!
 //! # Closing a connection
 //!
 //! - A connection closes in two stages. In the first stage (*finishing*), the engine writes the data that is already
@@ -272,6 +281,7 @@
 //! [`Admits::Nothing`]: crate::engine::service::Admits::Nothing
 //! [`Outbox::cut`]: crate::engine::service::Outbox::cut
 //! [`Outbox::end_event_stream`]: crate::engine::service::Outbox::end_event_stream
+//! [`Outbox::move_connection`]: crate::engine::service::Outbox::move_connection
 //! [`Outbox::notify_drained`]: crate::engine::service::Outbox::notify_drained
 //! [`Pushed::Full`]: crate::engine::service::Pushed::Full
 //! [`Flow::Park`]: crate::engine::service::Flow::Park
@@ -349,8 +359,8 @@ use crate::engine::service::Service;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, Post, Response, Verdict, WebSocketClose,
-    Who, Work,
+    ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, MovedState, Post, Response, Verdict,
+    WebSocketClose, Who, Work,
 };
 use crate::limits::Limits;
 use crate::wire::http1::RequestHead;
@@ -466,6 +476,12 @@ pub trait Protocol {
     fn on_closing(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
     /// Handles a connection that is fully closed ([`Service::on_gone`]).
     fn on_gone(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, ending: Ending);
+    /// Forgets a connection that leaves this core, and returns its state ([`Service::on_move_out`]).
+    fn on_move_out(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) -> MovedState {
+        Box::new(())
+    }
+    /// Takes over a connection from another core ([`Service::on_move_in`]).
+    fn on_move_in(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _state: MovedState) {}
     /// Handles the start of a graceful shutdown ([`Service::on_drain`]).
     fn on_drain(&mut self, _out: &mut dyn Post<Self::Mail>) {}
     /// Returns whether to accept this input during a shutdown's grace period ([`Service::hears_late`]).

@@ -54,10 +54,17 @@ impl Owners {
         if self.cores == 1 {
             return CoreId(0);
         }
+        self.home_of(name).core
+    }
+
+    /// Returns the owner of a name, with a short key for the name.
+    #[inline]
+    pub(crate) fn home_of(&self, name: impl AsRef<[u8]>) -> SessionHome {
         let mut hasher = SipHasher13::new_with_keys(self.keys.0, self.keys.1);
         hasher.write(name.as_ref());
+        let hash = hasher.finish();
         // The remainder is below CORES_MAX, so it fits.
-        CoreId(u16::try_from(hasher.finish() % self.cores as u64).unwrap_or(0))
+        SessionHome { core: CoreId(u16::try_from(hash % self.cores as u64).unwrap_or(0)), key: (hash >> 48) as u16 }
     }
 
     /// Groups names by their owners, and leaves out the cores that own none.
@@ -69,6 +76,14 @@ impl Owners {
         groups.retain(|(_, names)| !names.is_empty());
         groups
     }
+}
+
+/// Where a connection that uses one session is served best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SessionHome {
+    pub(crate) core: CoreId,
+    /// Stands for the session in the limit on moved connections. Several sessions may have the same key.
+    pub(crate) key: u16,
 }
 
 /// A set of cores.

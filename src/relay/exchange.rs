@@ -165,7 +165,7 @@ impl Relay {
             RelayNotice::Expired(arrival) => self.owner.push(from, OwnerInput::Expire(arrival)),
             RelayNotice::Unstored(receipt) => self.on_unstored(out, from, receipt),
             RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
-            RelayNotice::ClaimsLapsed(offer) => self.restore_claims(offer.to.1, offer.sessions),
+            RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
             RelayNotice::Probe(conn) => self.probe_claimant(out, conn),
             RelayNotice::Arrival(arrival) => self.reader.on_arrival(out.now(), from, arrival),
         }

@@ -64,6 +64,7 @@ impl ClientTag {
 #[derive(Debug, PartialEq, Eq)]
 pub struct ClaimOffer {
     pub(crate) to: (CoreId, ConnId),
+    pub(crate) client: ClientTag,
     pub(crate) sessions: Vec<Arc<str>>,
 }
 
@@ -119,6 +120,12 @@ impl ClaimMemory {
         self.waiting.remove(key).inspect(|claims| self.bytes -= ENTRY_BYTES + claims.bytes)
     }
 
+    /// Removes a client's claims, and returns their sessions unless they have expired.
+    fn take_sessions(&mut self, key: &str, now_ms: u64) -> Vec<Arc<str>> {
+        let claims = self.take(key).filter(|claims| claims.until_ms > now_ms);
+        claims.iter().flat_map(WaitingClaims::names).map(Arc::from).collect()
+    }
+
     /// Stores a client's claims as the newest entry, and forgets the oldest entries above the size limit.
     fn put(&mut self, key: &str, claims: WaitingClaims) {
         if !claims.sessions.is_empty() {
@@ -162,8 +169,25 @@ impl LapsedClaims {
     ) -> (Option<(CoreId, ConnId)>, Vec<Arc<str>>) {
         let mut memory = self.lock();
         let previous = memory.connected.insert(client.key.clone(), (at, client.since_ms));
-        let claims = memory.take(&client.key).filter(|claims| claims.until_ms > now_ms);
-        (previous.map(|(at, _)| at), claims.iter().flat_map(WaitingClaims::names).map(Arc::from).collect())
+        (previous.map(|(at, _)| at), memory.take_sessions(&client.key, now_ms))
+    }
+
+    /// Records a connection that has moved to `at`, unless the client has a newer one. Returns the sessions whose
+    /// claims have lapsed since it left its previous core.
+    pub(crate) fn continue_at(&self, client: &ClientTag, at: (CoreId, ConnId), now_ms: u64) -> Vec<Arc<str>> {
+        let mut memory = self.lock();
+        if memory.connected.get(&client.key).is_some_and(|(_, since_ms)| *since_ms >= client.since_ms) {
+            return Vec::new();
+        }
+        memory.connected.insert(client.key.clone(), (at, client.since_ms));
+        memory.take_sessions(&client.key, now_ms)
+    }
+
+    /// Returns the session that a client has claimed before, if there is exactly one.
+    pub(crate) fn only_session(&self, client: &ClientTag) -> Option<String> {
+        let memory = self.lock();
+        let mut names = memory.waiting.get(&client.key)?.names();
+        names.next().filter(|_| names.next().is_none()).map(str::to_owned)
     }
 
     /// Records that a connection whose claims had lapsed is active again, and has taken them back.
@@ -195,7 +219,7 @@ impl LapsedClaims {
         while memory.take_oldest_if(|claims| claims.until_ms <= now_ms) {}
         match memory.connected.get(&client.key) {
             Some(&(to, since_ms)) if since_ms >= client.since_ms => {
-                Some(ClaimOffer { to, sessions: sessions.map(Arc::from).collect() })
+                Some(ClaimOffer { to, client: client.clone(), sessions: sessions.map(Arc::from).collect() })
             }
             _ => {
                 memory.add(&client.key, sessions, now_ms + KEEP_MS);
@@ -268,7 +292,7 @@ mod tests {
         let claims = LapsedClaims::default();
         claims.connect(&client("i", 50), at(1), 50);
         assert_eq!(claims.lapse(&client("i", 60), &["later"], 70), None);
-        let offer = ClaimOffer { to: at(1), sessions: vec!["earlier".into()] };
+        let offer = ClaimOffer { to: at(1), client: client("i", 40), sessions: vec!["earlier".into()] };
         assert_eq!(claims.lapse(&client("i", 40), &["earlier"], 70), Some(offer));
     }
 

@@ -15,6 +15,7 @@
 //!
 //! The module does not access sockets, files or the system clock. The gateway handles authentication and CORS.
 
+mod affinity;
 pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
@@ -46,8 +47,8 @@ use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Flow, Group, Message, Post, Response, Verdict, WebSocketClose, WebSocketRules, Who,
-    Work,
+    Admits, ConnId, CoreId, Ending, Flow, Group, Message, MovedState, Post, Response, Verdict, WebSocketClose,
+    WebSocketRules, Who, Work,
 };
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
@@ -65,6 +66,7 @@ use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
+use crate::relay::affinity::Affinity;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::event::Parser;
 use crate::relay::exchange::cluster::{self, CoreCluster};
@@ -102,6 +104,7 @@ pub struct Relay {
     parser: Parser,
     /// Reads buffered events. It is always lenient, because they may predate a switch to strict validation.
     replay_parser: Parser,
+    affinity: Affinity,
     ingest: Ingest,
     /// The response to a POST of one event.
     accepted_one: Response,
@@ -146,6 +149,7 @@ impl Relay {
             websocket_rules: Arc::new(endpoints::websocket_rules(&shared.limits)),
             parser: Parser::with_strictness(shared.fingerprinter.clone(), shared.limits.strict_validation),
             replay_parser: Parser::lenient(shared.fingerprinter.clone()),
+            affinity: Affinity::new(core, shared.owners.cores() > 1),
             ingest: Ingest::new(core, shared.owners.cores()),
             accepted_one: ingest::accepted_response(1),
             allowances: Allowances::new(shared.limits.allowance_bytes()),
@@ -226,7 +230,13 @@ impl Relay {
                 let document = discovery::document(self.advertised_store());
                 Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
             }
-            ActivityEndpoint::Publish => endpoints::publish(self.shared.limits.body_bytes_max, request.head),
+            ActivityEndpoint::Publish => {
+                let home = self.ingest.take_home(conn);
+                if self.affinity.move_home(out.outbox(), conn, home, None) {
+                    return Verdict::Defer;
+                }
+                endpoints::publish(self.shared.limits.body_bytes_max, request.head)
+            }
             // The response begins once the owners have registered the subscription.
             ActivityEndpoint::Stream => {
                 match endpoints::subscription(
@@ -237,6 +247,9 @@ impl Relay {
                     request,
                     principal,
                 ) {
+                    Ok(spec) if self.affinity.move_home(out.outbox(), conn, self.subscription_home(&spec), None) => {
+                        Verdict::Defer
+                    }
                     Ok(spec) => {
                         self.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
                         self.subscribe(out.outbox(), conn, spec);
@@ -494,6 +507,14 @@ impl Protocol for Relay {
         if let Some(cluster) = &mut self.cluster {
             cluster.on_gone(conn);
         }
+    }
+
+    fn on_move_out(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) -> MovedState {
+        self.move_out(out.outbox(), conn)
+    }
+
+    fn on_move_in(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, state: MovedState) {
+        self.move_in(out.out(), conn, state);
     }
 
     fn on_drain(&mut self, out: &mut dyn Post<RelayMail>) {

@@ -113,3 +113,30 @@ fn claims_are_restored_only_to_the_same_principal_and_within_its_current_grants(
     let _returned = connect("ann", &["kept"]);
     assert_eq!(roster(&mut observer), ["kept"]);
 }
+
+#[test]
+fn connections_that_moved_to_another_core_keep_their_grants_and_can_be_revoked() {
+    let server = Guarded::start(HS256);
+    let mut clients: Vec<_> = (0..24)
+        .map(|index| {
+            let session = format!("session-{index}");
+            let filter = json!({"session": session});
+            let token = granting(json!({"publish": {"sessions": [session]}, "read": [{"filter": filter}]}));
+            let mut sse = server.stream(&token, &[("filter", &filter.to_string())]);
+            let mut ws = server.socket(&token, "agent");
+            let events = numbered(&session, 1..=1);
+            ws.text(&events[0]);
+            sse.expect(&events);
+            ws.text(event("forbidden", 1).build());
+            ws.expect_error("unauthorized");
+            (sse, ws)
+        })
+        .collect();
+    assert!(server.relay.stderr().contains("connection moved"));
+
+    server.reload(&format!("{HS256}revoked-subs = ['ann']"));
+    for (sse, ws) in &mut clients {
+        assert_eq!(sse.rest(), [Message::Comment("token-revoked".into())]);
+        assert_eq!(ws.json()["reason"], "token-revoked");
+    }
+}

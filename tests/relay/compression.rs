@@ -520,3 +520,20 @@ fn memory_does_not_grow_with_the_number_of_gzip_streams_that_have_ended() {
     }
     assert!(relay.resident_most_kib() < 80 << 10, "{} KiB", relay.resident_most_kib());
 }
+
+#[test]
+fn compressed_connections_keep_working_after_they_move_to_another_core() {
+    let relay = relay(|options| _ = options.env("AEP_CORES", 4));
+    for session in (0..12).map(|index| format!("session-{index}")) {
+        let filter = format!(r#"{{"session":"{session}"}}"#);
+        let mut stream = GzipStream::open(Http::connect(&relay), &query("/stream", &[("filter", &filter)]));
+        let mut consumer =
+            DeflateSocket::hello(&relay, Http::connect(&relay), OFFER).subscribe(&format!(r#","filter":{filter}"#));
+        let mut emitter = DeflateSocket::hello(&relay, Http::connect(&relay), OFFER);
+        let events = numbered(&session, 1..=5);
+        events.iter().for_each(|event| emitter.send(event));
+        stream.expect(&events);
+        events.iter().for_each(|event| assert_eq!(consumer.receive().1, event.as_bytes()));
+    }
+    assert!(relay.metric("connections_moved", "") > 0);
+}

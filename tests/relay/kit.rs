@@ -45,6 +45,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_not_ready", "an alert tells of it"),
     ("aep_relay_hanging_cores", "an alert tells of it"),
     ("aep_relay_handed_over_total", "connections by core tell what matters of it"),
+    ("aep_relay_connections_moved_total", "it matters only when tuning CPU use"),
     ("aep_relay_delivery_block_bytes", "is delivery-bytes among the limits"),
     ("aep_relay_backlog_bytes", "is backlog-bytes among the limits"),
     ("aep_relay_socket_bytes", "it matters only when explaining a container's memory"),

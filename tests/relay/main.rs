@@ -15,6 +15,7 @@
 mod support;
 
 mod admin;
+mod affinity;
 mod capture;
 mod cli;
 #[cfg(feature = "client")]

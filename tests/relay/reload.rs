@@ -310,6 +310,8 @@ fn what_a_reload_changes_is_tested_documented_and_told_by_the_check() {
     let tested = BOUNDS.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
     // `write_delay.rs` tests the write delay, and `tests/auth/fairness.rs` the rates.
     let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate"]);
+    // `affinity.rs` tests the session affinity.
+    let tested = tested.chain(["session-affinity"]);
     // `tls.rs` tests the certificate, and `tests/auth` the `[auth]` table.
     assert_eq!(
         reloadable,

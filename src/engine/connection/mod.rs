@@ -59,6 +59,17 @@ pub(in crate::engine) struct Connection {
     /// The queued bytes that the write delay has held back since the last write.
     pub(in crate::engine) delayed_bytes: u32,
     pub(in crate::engine) socket_use: SocketUse,
+    pub(in crate::engine) move_state: MoveState,
+}
+
+/// Whether a connection has changed its core (`core/moving.rs`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::engine) enum MoveState {
+    Unmoved,
+    /// The connection has moved, or is about to. It counts towards the limit of this key.
+    Moved(u16),
+    /// A move has failed, and is not tried again.
+    Cancelled,
 }
 
 /// The protocol that a connection currently speaks, with its state.
@@ -124,6 +135,7 @@ impl Connection {
             next_event_write: Deadline(0),
             delayed_bytes: 0,
             socket_use: SocketUse::default(),
+            move_state: MoveState::Unmoved,
         }
     }
 

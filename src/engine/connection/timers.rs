@@ -71,6 +71,11 @@ impl Timers {
         is_earlier.then_some(next)
     }
 
+    /// Records that the connection has no wheel entry, as on a new core. Must be followed by [`Self::arm`].
+    pub(in crate::engine) const fn forget_entry(&mut self) {
+        self.armed = NEVER;
+    }
+
     /// Handles an expired wheel entry. Returns false if it is stale.
     pub(in crate::engine) fn on_entry(&mut self, now: Now) -> bool {
         let is_due = self.armed.is_due(now);

@@ -13,7 +13,16 @@ use std::collections::VecDeque;
 use crate::base::slab::Slab;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, ProtocolState};
-use crate::engine::service::ConnId;
+use crate::engine::service::{ConnId, CoreId};
+
+/// A move that the service has asked for in this iteration.
+#[derive(Debug)]
+pub(in crate::engine) struct RequestedMove {
+    pub(in crate::engine) id: ConnId,
+    pub(in crate::engine) to: CoreId,
+    /// The WebSocket message that must be decoded again, as a frame. Empty for HTTP.
+    pub(super) frame: Vec<u8>,
+}
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct WorkLists {
@@ -23,6 +32,8 @@ pub(in crate::engine) struct WorkLists {
     handshakes: VecDeque<ConnId>,
     /// Connections that wait for the receive budget, oldest first.
     starved: VecDeque<ConnId>,
+    /// Connections that continue on another core.
+    moves: VecDeque<RequestedMove>,
     /// HTTP connections with queued output. These are written first.
     answers: VecDeque<ConnId>,
     /// SSE streams and WebSockets with queued output.
@@ -89,6 +100,14 @@ impl WorkLists {
 
     pub(super) fn next_starved(&mut self) -> Option<ConnId> {
         self.starved.pop_front()
+    }
+
+    pub(super) fn note_move(&mut self, request: RequestedMove) {
+        self.moves.push_back(request);
+    }
+
+    pub(in crate::engine) fn next_move(&mut self) -> Option<RequestedMove> {
+        self.moves.pop_front()
     }
 
     // ── output ──

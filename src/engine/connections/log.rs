@@ -37,7 +37,7 @@ pub(in crate::engine) struct ConnectionLog {
 const CUTS_KEPT: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct ConnectionRecord {
+pub(in crate::engine) struct ConnectionRecord {
     pub(super) peer: Option<SocketAddr>,
     pub(super) opened: Now,
     /// Method and path of the last request.
@@ -56,17 +56,25 @@ impl ConnectionLog {
 
     /// Starts recording a new connection, if details are wanted.
     pub(in crate::engine) fn begin(&mut self, id: ConnId, socket: &Socket, now: Now) {
-        if !self.is_watched && !enabled!(target: LOG_TARGET, Level::DEBUG) {
-            return;
+        if self.is_watched || enabled!(target: LOG_TARGET, Level::DEBUG) {
+            let record = ConnectionRecord { peer: socket.peer(), opened: now, ..ConnectionRecord::default() };
+            self.put(id, Some(Box::new(record)));
         }
+    }
+
+    /// Stores a connection's details, if it has any.
+    pub(in crate::engine) fn put(&mut self, id: ConnId, record: Option<Box<ConnectionRecord>>) {
+        let Some(record) = record else { return };
         let slot = id.slot as usize;
         if self.by_slot.len() <= slot {
             self.by_slot.resize_with(slot + 1, || None);
         }
-        if let Some(place) = self.by_slot.get_mut(slot) {
-            *place =
-                Some(Box::new(ConnectionRecord { peer: socket.peer(), opened: now, ..ConnectionRecord::default() }));
-        }
+        self.by_slot[slot] = Some(record);
+    }
+
+    /// Removes a connection's details.
+    pub(in crate::engine) fn take(&mut self, id: ConnId) -> Option<Box<ConnectionRecord>> {
+        self.by_slot.get_mut(id.slot as usize)?.take()
     }
 
     pub(super) fn get(&self, id: ConnId) -> Option<&ConnectionRecord> {
@@ -136,7 +144,7 @@ impl ConnectionLog {
 
     /// Logs a closed connection and drops its details.
     pub(in crate::engine) fn end(&mut self, core: CoreId, id: ConnId, conn: &Connection, ending: Ending, who: &Who) {
-        let Some(details) = self.by_slot.get_mut(id.slot as usize).and_then(Option::take) else { return };
+        let Some(details) = self.take(id) else { return };
         debug!(
             target: LOG_TARGET,
             conn = %ConnName(core, id),

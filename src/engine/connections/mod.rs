@@ -12,6 +12,7 @@ pub(super) mod flush;
 mod latency;
 mod lists;
 pub(super) mod log;
+mod moving;
 pub(super) mod opening;
 pub(super) mod outbox;
 pub(super) mod output;
@@ -30,7 +31,7 @@ use crate::base::slab::Slab;
 use crate::base::time::Deadline;
 use crate::engine::blocks::Blocks;
 use crate::engine::connection::close_state::ClosePhase;
-use crate::engine::connection::{Connection, ProtocolState};
+use crate::engine::connection::{Connection, MoveState, ProtocolState};
 use crate::engine::connections::delay::HeldWrites;
 use crate::engine::connections::latency::FlushLatency;
 use crate::engine::connections::lists::WorkLists;
@@ -77,6 +78,9 @@ impl Connections {
         // `close_notify` shows the peer that no data was truncated.
         if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted()) {
             tls.close();
+        }
+        if let MoveState::Moved(key) = conn.move_state {
+            resources.process.moves.remove(key);
         }
         leave_shared_stream(resources, &mut conn);
         let backlog = conn.queue.backlog_bytes();

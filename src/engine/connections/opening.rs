@@ -27,8 +27,9 @@ use crate::engine::mailbox::wakeup::{Awaited, notify};
 use crate::engine::process::{OpeningStatus, Process};
 use crate::engine::service::ConnId;
 
-/// A connection takes one round each to be accepted, to be taken over by another core, and to be read.
-const ROUNDS: u8 = 3;
+/// A connection takes one round each to be accepted, to be taken over by another core, to be read, and to be read
+/// again on its session's core.
+const ROUNDS: u8 = 4;
 /// Timeout for all rounds together, so that a stalled core or stream request cannot stall publishers.
 const TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -52,6 +53,11 @@ pub(in crate::engine) fn begin_round(resources: &mut CoreResources) -> bool {
 pub(in crate::engine) fn on_stream_request(resources: &mut CoreResources, conn: ConnId) {
     let request = StreamRequest { conn, round: resources.opening.round, until: resources.clock.now().after(TIMEOUT) };
     resources.opening.streams.push_back(request);
+}
+
+/// Returns whether [`on_stream_request`] was called for a connection whose request has no response yet.
+pub(in crate::engine) fn has_stream_request(resources: &CoreResources, conn: ConnId) -> bool {
+    resources.opening.streams.iter().rev().any(|request| request.conn == conn)
 }
 
 /// Returns whether a connection's first request, a publish, must wait. If so, [`end_turn`] will return `conn`.
@@ -148,7 +154,7 @@ fn opening_cores(process: &Process) -> u64 {
     let waiting = waiting_clients(listeners);
     // A system call is not a memory barrier.
     fence(Acquire);
-    waiting | announced() | handed_over() | announced()
+    waiting | announced() | handed_over() | announced() | handed_over() | announced()
 }
 
 fn status(resources: &CoreResources) -> &OpeningStatus {

@@ -295,6 +295,10 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
+    fn move_connection(&mut self, id: ConnId, to: CoreId, key: u16, message: Option<&[u8]>) -> bool {
+        self.connections.find(id, &mut self.resources).is_some_and(|mut conn| conn.request_move(to, key, message))
+    }
+
     fn arm(&mut self, id: ConnId, at: Deadline) {
         if let Some(mut conn) = self.connections.find(id, &mut self.resources)
             && conn.close_state.ending().is_none()

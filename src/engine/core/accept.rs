@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::Receiver;
 use mio::Registry;
 use mio::net::TcpStream;
 use tracing::debug;
@@ -21,9 +21,11 @@ use crate::engine::connections::outbox::Context;
 use crate::engine::connections::responses::write_refusal;
 use crate::engine::core::host::ServiceHost;
 use crate::engine::core::input::SocketReader;
+use crate::engine::core::moving;
+use crate::engine::handover::Handover;
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::listener::{Accepted, Acceptor};
-use crate::engine::service::{ConnId, CoreId, Ending, HttpFault, Service};
+use crate::engine::service::{ConnId, Ending, HttpFault, Service};
 use crate::engine::socket::Socket;
 use crate::engine::token;
 use crate::limits::CLOSE_TIME;
@@ -34,25 +36,19 @@ const ACCEPTS_MAX: usize = 64;
 /// The maximum number of open guests per core. It exceeds what one iteration accepts.
 const GUESTS_MAX: usize = 256;
 
-/// Channels that pass accepted sockets to less loaded cores. The sockets are already counted.
-#[derive(Debug)]
-pub(in crate::engine) struct SocketHandover {
-    pub(in crate::engine) to: Vec<Sender<TcpStream>>,
-    pub(in crate::engine) incoming: Receiver<TcpStream>,
-}
-
 /// A core's listener, handover channels and guests.
 #[derive(Debug)]
 pub(super) struct AcceptState {
     acceptor: Acceptor,
-    handover: SocketHandover,
+    /// The connections that other cores pass to this one.
+    handovers: Receiver<Handover>,
     /// Oldest first. Some entries may be stale.
     guests: VecDeque<ConnId>,
 }
 
 impl AcceptState {
-    pub(super) const fn new(acceptor: Acceptor, handover: SocketHandover) -> Self {
-        Self { acceptor, handover, guests: VecDeque::new() }
+    pub(super) const fn new(acceptor: Acceptor, handovers: Receiver<Handover>) -> Self {
+        Self { acceptor, handovers, guests: VecDeque::new() }
     }
 
     pub(super) fn on_ready(&mut self) {
@@ -70,7 +66,7 @@ impl AcceptState {
 
     /// Returns whether sockets from other cores wait to be registered.
     pub(super) fn has_handovers(&self) -> bool {
-        !self.handover.incoming.is_empty()
+        !self.handovers.is_empty()
     }
 
     /// Accepts up to [`ACCEPTS_MAX`] connections, and registers those that other cores have passed to this one.
@@ -89,8 +85,11 @@ impl AcceptState {
                 break;
             }
         }
-        while let Ok(stream) = self.handover.incoming.try_recv() {
-            register_counted(host, registry, stream);
+        while let Ok(handover) = self.handovers.try_recv() {
+            match handover {
+                Handover::Accepted(stream) => register_counted(host, registry, stream),
+                Handover::Moved(moved) => moving::move_in(host, registry, *moved),
+            }
         }
     }
 
@@ -146,23 +145,13 @@ impl AcceptState {
                     self.register_guest(host, reader, registry, stream);
                 }
                 Some(target) if target == core => register_counted(host, registry, stream),
-                Some(target) => self.hand_over(host, target, stream),
+                Some(target) => {
+                    let is_sent = process.hand_over(target, Handover::Accepted(stream));
+                    host.context().resources.metrics.handed_over.add(u64::from(is_sent));
+                }
             },
         }
         true
-    }
-
-    fn hand_over<S: Service>(&self, host: &ServiceHost<S>, core: CoreId, stream: TcpStream) {
-        let resources = &host.context().resources;
-        let sent = self.handover.to.get(usize::from(core.0)).is_some_and(|to| to.send(stream).is_ok());
-        if !sent {
-            resources.process.release_connection(core);
-            return;
-        }
-        resources.metrics.handed_over.increment();
-        if let Some(inbox) = resources.process.inboxes.get(usize::from(core.0)) {
-            inbox.wake();
-        }
     }
 
     /// Registers a guest, and closes the oldest one if there are too many.

@@ -10,12 +10,14 @@ pub(super) mod drain;
 mod expiry;
 mod host;
 mod input;
+mod moving;
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crossbeam_channel::Receiver;
 use mio::event::Event;
 use mio::net::TcpListener;
 use mio::{Events, Poll};
@@ -33,11 +35,12 @@ use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::resources::{CoreResources, NextWakeup};
 use crate::engine::connections::socket_budget::SocketBudget;
 use crate::engine::connections::spare::SpareBuffers;
-use crate::engine::core::accept::{AcceptState, SocketHandover};
+use crate::engine::core::accept::AcceptState;
 use crate::engine::core::drain::{Drain, Outcome};
 use crate::engine::core::expiry::Expiry;
 use crate::engine::core::host::ServiceHost;
 use crate::engine::core::input::SocketReader;
+use crate::engine::handover::Handover;
 use crate::engine::listener::Acceptor;
 use crate::engine::mailbox::Mailbox;
 use crate::engine::process::Process;
@@ -57,7 +60,7 @@ pub(in crate::engine) struct CoreParts<M> {
     pub(in crate::engine) listeners: Vec<TcpListener>,
     pub(in crate::engine) process: Arc<Process>,
     pub(in crate::engine) mailbox: Mailbox<M>,
-    pub(in crate::engine) handover: SocketHandover,
+    pub(in crate::engine) handovers: Receiver<Handover>,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
     pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,
     pub(in crate::engine) clock: Clock,
@@ -89,7 +92,7 @@ impl<S: Service> Core<S> {
             listeners,
             process,
             mailbox,
-            handover,
+            handovers,
             metrics,
             feature_metrics,
             clock,
@@ -123,7 +126,7 @@ impl<S: Service> Core<S> {
         Ok(Self {
             host: ServiceHost::new(service, Context::new(resources, mailbox)),
             poll,
-            accept_state: AcceptState::new(acceptor, handover),
+            accept_state: AcceptState::new(acceptor, handovers),
             expiry: Expiry::default(),
             reader: SocketReader::new(),
             batch: None,
@@ -165,6 +168,7 @@ impl<S: Service> Core<S> {
         self.begin_drain();
         self.expiry.expire(&mut self.host);
         self.reader.read(&mut self.host);
+        moving::move_requested(&mut self.host, self.poll.registry());
         self.host.remove_ended();
         self.host.exchange_mail();
         self.host.remove_ended();

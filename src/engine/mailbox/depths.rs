@@ -3,9 +3,9 @@
 //! Publishers ask for the fullest lane of all cores with every event. To answer without reading each core's count, a
 //! bit set marks the cores whose lane is at least half full.
 //!
-//! Invariant: a lane that is at least half full has its bit set, once the call that filled it has returned. Every sender
-//! sets the bit after adding. The receiving core clears it and then reads the count again. All of these operations are
-//! sequentially consistent, so one of the two sees the other.
+//! Invariant: a lane that is at least half full has its bit set, once the call that filled it has returned. Every
+//! sender sets the bit after adding. The receiving core clears it and then reads the count again. All of these
+//! operations are sequentially consistent, so one of the two sees the other.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};

@@ -149,7 +149,7 @@ pub(in crate::engine) enum MailBatch<M> {
 /// Senders into one lane of every core.
 pub(in crate::engine) type Senders<M> = Arc<[Sender<MailBatch<M>>]>;
 
-/// Creates a connected mailbox for each core. Also returns senders into the ingest and fan-out lanes, for other threads.
+/// Creates a connected mailbox for each core. Also returns senders into both lanes, for other threads.
 pub(in crate::engine) fn mailboxes<M: Mail>(
     inboxes: &Arc<[Inbox]>,
     depths: &Arc<MailDepths>,
@@ -215,7 +215,7 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    /// Returns the depths of all cores' lanes. Senders read them, because a core in a long iteration cannot report them.
+    /// Returns the depths of all cores' lanes. Senders read them, because a busy core cannot report them.
     pub(in crate::engine) fn depths(&self) -> &MailDepths {
         &self.depths
     }

@@ -36,8 +36,9 @@ impl fmt::Debug for AuthLink {
     }
 }
 
+/// The token of a request that will be presented again.
 #[derive(Debug)]
-struct DeferredToken {
+pub(in crate::gateway) struct DeferredToken {
     hash: TokenHash,
     /// The policy version when the request was deferred.
     version: u64,
@@ -53,6 +54,8 @@ pub(super) struct TokenResolver {
     cache: HashMap<TokenHash, Arc<ScopedToken>>,
     cached_bytes: usize,
     deferred: HashMap<ConnId, DeferredToken>,
+    /// The hash of the token that was last resolved.
+    last_hash: Option<TokenHash>,
     /// The verifier's results, at most one per deferred request.
     results: Receiver<(ConnId, Verification)>,
     reply_to: Sender<(ConnId, Verification)>,
@@ -69,6 +72,7 @@ impl TokenResolver {
             cache: HashMap::new(),
             cached_bytes: 0,
             deferred: HashMap::new(),
+            last_hash: None,
             results,
             reply_to,
         }
@@ -88,6 +92,7 @@ impl TokenResolver {
     pub(super) fn resolve(&mut self, out: &dyn Outbox, conn: ConnId, text: &[u8]) -> Option<Verification> {
         let accepts_jwts = !self.policy().0.issuers().is_empty();
         let hash = hash(text);
+        self.last_hash = Some(hash);
         let deferred = self.deferred.remove(&conn).filter(|deferred| deferred.hash == hash);
         let found = match (self.policy.named(&hash).or_else(|| self.cache.get(&hash)), deferred) {
             (Some(token), _) => Ok(Arc::clone(token)),
@@ -128,8 +133,19 @@ impl TokenResolver {
         }
     }
 
-    pub(super) fn forget(&mut self, conn: ConnId) {
-        self.deferred.remove(&conn);
+    /// Keeps `token`, which [`Self::resolve`] has just returned, for the connection's next call of that function.
+    pub(super) fn keep_last(&mut self, conn: ConnId, token: &Arc<ScopedToken>) {
+        if let Some(hash) = self.last_hash {
+            self.adopt(conn, DeferredToken { hash, version: self.version, result: Some(Ok(Arc::clone(token))) });
+        }
+    }
+
+    pub(super) fn adopt(&mut self, conn: ConnId, token: DeferredToken) {
+        self.deferred.insert(conn, token);
+    }
+
+    pub(super) fn forget(&mut self, conn: ConnId) -> Option<DeferredToken> {
+        self.deferred.remove(&conn)
     }
 
     fn remember(&mut self, hash: TokenHash, bytes: usize, token: &Arc<ScopedToken>) {

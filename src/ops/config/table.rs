@@ -126,6 +126,14 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Custom("COUNT"),
     },
     SettingRow {
+        flag: "session-affinity",
+        heading: "Listening",
+        help: "Move a connection that uses one session to the thread that holds that session, which saves CPU time",
+        default: None,
+        reloadable: true,
+        kind: SettingKind::Switch { field: |limits| &mut limits.core.session_affinity },
+    },
+    SettingRow {
         flag: "io-uring",
         heading: "Listening",
         help: "Use io_uring to write to many connections with one system call: auto, on or off. With auto, the relay uses io_uring if it is available and no seccomp filter is active",

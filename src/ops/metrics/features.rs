@@ -20,6 +20,8 @@ table! {
     compressors: Gauge,
     /// Kernel memory held by output that peers have not acknowledged, in sockets that hold at least 8 KiB.
     socket_bytes: Gauge,
+    /// Connections that have moved to the core that owns their session.
+    connections_moved: Counter,
 
     /// Responses on the routes that have a `RouteLabel`. They are reported as further series of `requests`.
     route_requests: Counters<(routes::RouteLabel, StatusClass)>,

@@ -81,6 +81,8 @@ pub(crate) struct SimOutbox<M> {
     checked_cores: RefCell<BTreeSet<CoreId>>,
     /// Whether this core has ended each lane.
     pub(crate) ended: [bool; 2],
+    /// Whether the test driver can follow connections that move.
+    pub(crate) allows_moves: bool,
 }
 
 impl<M> SimOutbox<M> {
@@ -105,6 +107,7 @@ impl<M> SimOutbox<M> {
             saw_backpressure: Cell::new(false),
             checked_cores: RefCell::default(),
             ended: [false; 2],
+            allows_moves: false,
         }
     }
 
@@ -315,6 +318,17 @@ impl<M> Outbox for SimOutbox<M> {
         if let Some(socket) = self.sockets.get_mut(&conn) {
             socket.parked = false;
         }
+    }
+
+    fn move_connection(&mut self, conn: ConnId, to: CoreId, _key: u16, message: Option<&[u8]>) -> bool {
+        let is_movable = |socket: &&mut Socket| !socket.has_moved && socket.queued == 0 && !socket.is_closing();
+        let socket = self.sockets.get_mut(&conn).filter(is_movable);
+        let Some(socket) = socket.filter(|_| self.allows_moves && to != self.core) else { return false };
+        (socket.has_moved, socket.moves_to) = (true, Some(to));
+        if let Some(message) = message {
+            socket.inbox.push_front(message.to_vec());
+        }
+        true
     }
 
     fn arm(&mut self, conn: ConnId, at: Deadline) {

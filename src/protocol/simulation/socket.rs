@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::base::time::Deadline;
-use crate::engine::service::{Ending, Response, Run};
+use crate::engine::service::{CoreId, Ending, MovedState, Response, Run};
 use crate::protocol::principal::Principal;
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::frame_len;
@@ -94,6 +94,12 @@ pub(crate) struct Socket {
     pub(crate) alarm: Option<Deadline>,
     pub(crate) wants_on_drained: bool,
     pub(crate) parked: bool,
+    /// Whether the protocol has asked for a move, which it may do only once.
+    pub(crate) has_moved: bool,
+    /// The core that the current callback has asked to move the connection to.
+    pub(crate) moves_to: Option<CoreId>,
+    /// The protocol's state while the connection is on its way to this core.
+    pub(crate) arriving: Option<MovedState>,
     /// Disables the write queue limit, for a consumer that is never slow.
     pub(crate) unbounded: bool,
     /// A WebSocket's write queue limit. With `None`, the process-wide setting applies.
@@ -123,6 +129,9 @@ impl Socket {
             alarm: None,
             wants_on_drained: false,
             parked: false,
+            has_moved: false,
+            moves_to: None,
+            arriving: None,
             unbounded: false,
             queue_bytes_max: None,
             window: usize::MAX,

@@ -17,6 +17,7 @@ use crate::protocol::binding::Binding;
 use crate::protocol::owners::Owners;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::shares::ACTIVITY;
+use crate::relay::affinity::Affinity;
 use crate::relay::event::Event;
 use crate::relay::history::HistoryRequest;
 use crate::relay::ingest::event_too_large;
@@ -121,6 +122,7 @@ pub(crate) fn attach(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Ar
         Arc::new(Shared { owners: Owners::with_keys(shared.owners.cores(), OWNER_KEYS), ..Shared::clone(shared) });
     for relay in relays {
         relay.set_shared(Arc::clone(&shared));
+        relay.affinity = Affinity::new(relay.core, false);
         relay.cluster = Some(Box::new(CoreCluster {
             link: Arc::clone(link),
             feed: VecDeque::new(),

@@ -19,6 +19,7 @@
 pub mod allowance;
 pub mod backpressure;
 mod batches;
+mod homes;
 mod merged;
 pub mod session_cap;
 
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use crate::engine::service::{ConnId, CoreId, Response};
 use crate::protocol::barrier::Barrier;
 use crate::protocol::body::{BodyKind, BodyLines};
+use crate::protocol::owners::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::wire::http1::answer::json_response;
@@ -38,6 +40,7 @@ use super::error::Code;
 use super::event::{Event, EventFault, Parser, Scope, SlicedParse};
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::ingest::batches::{Batches, SpareTables};
+use crate::relay::ingest::homes::PublisherHomes;
 use crate::relay::ingest::merged::MergedPosts;
 use crate::relay::ingest::session_cap::{DeferredReply, OwedEvictions, Publishers};
 use crate::relay::mail::claim::ClaimNote;
@@ -120,6 +123,7 @@ pub struct Ingest {
     /// The unacknowledged POSTs, by job number.
     waiting: HashMap<u64, WaitingPost>,
     merged: MergedPosts,
+    homes: PublisherHomes,
     spare_tables: SpareTables,
     /// The bodies that have been parsed in this iteration.
     spent_bodies: Vec<Vec<u8>>,
@@ -142,6 +146,7 @@ impl Ingest {
             next_job: 0,
             waiting: HashMap::new(),
             merged: MergedPosts::new(core, cores),
+            homes: PublisherHomes::default(),
             spare_tables: SpareTables::new(core),
             spent_bodies: Vec::new(),
             websocket_events: Batches::new(core),
@@ -232,6 +237,7 @@ impl Ingest {
             let given = budget.min(PARSE_BYTES_PER_JOB);
             let (mut left, mut taken) = (given, 0);
             let mut merge = |conn, event: Event<'_>, by: Option<&Principal>| {
+                self.homes.note(&shared.owners, conn, &event);
                 self.merged.try_add(shared, conn, event, by, may_merge)
             };
             let parsed = job.parse(shared, parser, &mut left, &mut merge, &mut |bytes| {
@@ -264,6 +270,11 @@ impl Ingest {
         }
         self.queue_merged(shared);
         PostParseOutcome { refused, empty, largest }
+    }
+
+    /// Returns where the session of a publisher's first single event is, the first time that this is known.
+    pub(in crate::relay) fn take_home(&mut self, conn: ConnId) -> Option<SessionHome> {
+        self.homes.take(conn)
     }
 
     /// Returns a body that [`Ingest::parse`] has finished with.

@@ -210,16 +210,6 @@ pub struct OwnedBatch {
 }
 
 impl OwnedBatch {
-    /// Restores the default values, and keeps the memory for events.
-    fn clear(&mut self) {
-        let (mut batch, mut ordinals) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.ordinals));
-        let mut publishers = std::mem::take(&mut self.publishers);
-        batch.clear();
-        ordinals.clear();
-        publishers.clear();
-        *self = Self { batch, ordinals, publishers, ..Self::default() };
-    }
-
     /// Returns the scoped principal that published the event at `index`.
     #[inline]
     pub(crate) fn publisher(&self, index: usize) -> Option<&Arc<PrincipalUsage>> {

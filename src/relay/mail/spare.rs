@@ -46,7 +46,7 @@ impl SpareBatches {
 
     /// Empties a batch, and keeps it if there is capacity.
     pub(crate) fn put(&self, mut owned: Box<OwnedBatch>) {
-        owned.clear();
+        clear(&mut owned);
         let _full = self.0.try_send(owned);
     }
 }
@@ -75,6 +75,15 @@ impl LentBatches {
         }
         (lent, Batch::default())
     }
+}
+
+/// Restores a batch's default values, and keeps its memory for events.
+fn clear(owned: &mut OwnedBatch) {
+    let OwnedBatch { mut batch, mut ordinals, mut publishers, .. } = std::mem::take(owned);
+    batch.clear();
+    ordinals.clear();
+    publishers.clear();
+    *owned = OwnedBatch { batch, ordinals, publishers, ..OwnedBatch::default() };
 }
 
 #[cfg(test)]

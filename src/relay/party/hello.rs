@@ -121,6 +121,8 @@ pub struct Party {
     pub awaiting: bool,
     /// Whether the client has published events since its last ping.
     pub published: bool,
+    /// Whether the client has sent an event, a command or a subscription, and so must stay on this core.
+    pub is_settled: bool,
 }
 
 /// The JSON text around the session names in a connection's part of a list.
@@ -317,6 +319,7 @@ mod tests {
             suspended: ClaimedSessions::default(),
             awaiting: false,
             published: false,
+            is_settled: false,
         };
         party.claims.begin("s\"1");
         let told = |list| {

@@ -269,6 +269,7 @@ mod tests {
             suspended: ClaimedSessions::default(),
             awaiting: false,
             published: false,
+            is_settled: false,
         };
         for claim in 0..claims {
             party.claims.begin(&format!("s{claim}"));

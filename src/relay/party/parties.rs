@@ -41,7 +41,8 @@ impl Parties {
 
     pub fn open(&mut self, conn: ConnId, since: SystemTime) {
         let (claims, suspended) = Default::default();
-        let party = Party { since, hello: None, claims, suspended, awaiting: false, published: false };
+        let party =
+            Party { since, hello: None, claims, suspended, awaiting: false, published: false, is_settled: false };
         self.by_conn.insert(conn, party);
     }
 
@@ -66,6 +67,26 @@ impl Parties {
         self.shared.remember(&self.metrics, 0, hello.footprint());
         self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
         party.hello = Some(Box::new(hello));
+    }
+
+    /// Ties a client to this core. Returns whether it could have moved until now, because no other core knew of it.
+    #[inline]
+    pub(super) fn settle(&mut self, conn: ConnId) -> bool {
+        self.by_conn.get_mut(conn).is_some_and(|party| {
+            !std::mem::replace(&mut party.is_settled, true) && party.claims.is_empty() && party.suspended.is_empty()
+        })
+    }
+
+    /// Removes a client without claims that leaves this core. It still counts as connected.
+    pub(in crate::relay) fn move_out(&mut self, conn: ConnId) -> Option<Party> {
+        let party = self.by_conn.remove(conn)?;
+        self.shared.remember(&self.metrics, party.hello.as_ref().map_or(0, |hello| hello.footprint()), 0);
+        Some(party)
+    }
+
+    pub(in crate::relay) fn move_in(&mut self, conn: ConnId, party: Party) {
+        self.shared.remember(&self.metrics, 0, party.hello.as_ref().map_or(0, |hello| hello.footprint()));
+        self.by_conn.insert(conn, party);
     }
 
     /// Records that a client has published an event. Returns the claim that the event begins or ends (§6.2).

@@ -5,13 +5,15 @@
 
 use std::sync::Arc;
 
-use crate::engine::service::{ConnId, Outbox};
+use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::protocol::moment::milliseconds;
 use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
+use crate::relay::lapsed_claims::{ClaimOffer, ClientTag};
 use crate::relay::mail::claim::Claimant;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::relay::shared::Shared;
 
 impl Relay {
     /// Restores the claims of a client that has just sent its hello, and probes its earlier connections.
@@ -28,15 +30,23 @@ impl Relay {
     pub(in crate::relay) fn on_client_disconnected(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(party) = self.parties.get(conn) else { return };
         let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) else { return };
-        let lapsed = &self.shared.counts.lapsed_claims;
-        lapsed.disconnect(client, (self.core, conn));
+        self.shared.counts.lapsed_claims.disconnect(client, (self.core, conn));
         // In a cluster, every relay learns of the claims' end from the stream.
         if party.claims.is_empty() || self.cluster.is_some() {
             return;
         }
         let sessions: Vec<&str> = party.claims.iter_from(0).map(|(_, session)| session).collect();
-        if let Some(offer) = lapsed.lapse(client, &sessions, milliseconds(out.time_of_day())) {
-            self.sent.push_back((offer.to.0, RelayNotice::ClaimsLapsed(offer).into()));
+        self.sent.extend(offer_claims(&self.shared, out, client, &sessions));
+    }
+
+    /// Restores offered claims. If their connection has moved or ended meanwhile, they lapse again.
+    pub(in crate::relay) fn on_claim_offer(&mut self, out: &dyn Outbox, offer: ClaimOffer) {
+        let ClaimOffer { to: (_, conn), client, sessions } = offer;
+        if self.parties.get(conn).is_some() {
+            self.restore_claims(conn, sessions);
+        } else if self.cluster.is_none() {
+            let sessions: Vec<&str> = sessions.iter().map(|session| &**session).collect();
+            self.sent.extend(offer_claims(&self.shared, out, &client, &sessions));
         }
     }
 
@@ -65,4 +75,15 @@ impl Relay {
             self.sent.push_back((owner, RelayMail::Owner(input)));
         }
     }
+}
+
+/// Remembers claims that have lost their connection. Returns the message that offers them to a newer one, if any.
+fn offer_claims(
+    shared: &Shared,
+    out: &dyn Outbox,
+    client: &ClientTag,
+    sessions: &[&str],
+) -> Option<(CoreId, RelayMail)> {
+    let offer = shared.counts.lapsed_claims.lapse(client, sessions, milliseconds(out.time_of_day()))?;
+    Some((offer.to.0, RelayNotice::ClaimsLapsed(offer).into()))
 }

@@ -69,10 +69,10 @@ impl Relay {
         let principal = self.principals.get(conn).cloned();
         match message {
             Message::Text(text) if awaits_hello => {
-                self.handle_hello(out.outbox(), conn, &text, principal.as_deref());
-                self.on_client_connected(out.out(), conn);
+                return self.handle_hello(out.outbox(), conn, &text, principal.as_deref());
             }
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
+                self.parties.settle(conn);
                 self.deferred.push_back(DeferredMessage {
                     conn,
                     text: text.into_vec(),
@@ -132,6 +132,7 @@ impl Relay {
                 refuse(&mut self.reader, out.outbox(), conn, code, &error);
             }
             Ok(event) if event.scope() == Scope::Command => {
+                self.parties.settle(conn);
                 let mut batch = Batch::default();
                 batch.push(event);
                 self.handle_command(out.outbox(), conn, batch, principal);
@@ -142,6 +143,12 @@ impl Relay {
                 refuse(&mut self.reader, out.outbox(), conn, Code::NotGranted, &error);
             }
             Ok(event) => {
+                if self.parties.settle(conn) {
+                    let home = event.session().map(|session| self.shared.owners.home_of(session));
+                    if self.affinity.move_home(out.outbox(), conn, home, Some(text)) {
+                        return Flow::Park;
+                    }
+                }
                 if let Some(principal) = principal
                     && !is_charged
                     && let Some(at) = principal.usage.charge(text.len(), out.out().now())
@@ -160,7 +167,11 @@ impl Relay {
                     return Flow::Park;
                 }
             }
-            Err(EventFault::Undotted) => self.handle_request(out, conn, text, principal),
+            Err(EventFault::Undotted) => {
+                if self.handle_request(out, conn, text, principal) == Flow::Park {
+                    return Flow::Park;
+                }
+            }
             Err(fault) => {
                 let (code, error) = invalid_message(&fault, text, sliced.is_none());
                 self.metrics.rejected.increment(code.into());
@@ -173,11 +184,19 @@ impl Relay {
         }
     }
 
-    fn handle_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) {
-        let hello = match Hello::parse(text) {
-            Err(fault) => return refuse_hello(out, conn, fault),
-            Ok(hello) => hello.identified(principal.map(|principal| &*principal.name), milliseconds(out.time_of_day())),
-        };
+    fn handle_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) -> Flow {
+        let (name, now_ms) = (principal.map(|principal| &*principal.name), milliseconds(out.time_of_day()));
+        match Hello::parse(text).map(|hello| hello.identified(name, now_ms)) {
+            Ok(hello) if self.affinity.move_home(out, conn, self.reconnect_home(&hello), Some(text)) => {
+                return Flow::Park;
+            }
+            Ok(hello) => self.accept_hello(out, conn, hello),
+            Err(fault) => refuse_hello(out, conn, fault),
+        }
+        Flow::Continue
+    }
+
+    fn accept_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, hello: Hello) {
         let bytes = hello.footprint();
         if bytes > CONNECTION_BYTES && self.shared.refuses_to_remember(bytes, out.now()) {
             return refuse_hello(out, conn, HelloError { code: Code::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
@@ -188,6 +207,7 @@ impl Relay {
         self.reader.add_consumer(conn, Binding::WebSocket);
         let hello = discovery::hello(&self.shared.instance, self.advertised_store());
         self.reader.push_frame(out, conn, &message::hello(&hello));
+        self.on_client_connected(out, conn);
     }
 
     fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
@@ -228,14 +248,15 @@ impl Relay {
         }
     }
 
+    /// Handles a frame that is not an event. Returns [`Flow::Park`] if the connection moves to another core first.
     fn handle_request(
         &mut self,
         out: &mut dyn Post<RelayMail>,
         conn: ConnId,
         text: &[u8],
         principal: Option<&Principal>,
-    ) {
-        let Some(party) = self.parties.get(conn) else { return };
+    ) -> Flow {
+        let Some(party) = self.parties.get(conn) else { return Flow::Continue };
         let grants = principal.map(|principal| &ActivityGrants::of(principal).read);
         let (consumers, now) = (self.reader.consumers(), out.out().now());
         let may_command = principal.is_none_or(|principal| !ActivityGrants::of(principal).command.is_empty());
@@ -252,6 +273,11 @@ impl Relay {
                 self.reader.push_frame(out.outbox(), conn, &pong);
             }
             FrameRequest::Subscribe(spec) => {
+                if self.parties.settle(conn)
+                    && self.affinity.move_home(out.outbox(), conn, self.subscription_home(&spec), Some(text))
+                {
+                    return Flow::Park;
+                }
                 self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
                 self.subscribe(out.outbox(), conn, spec);
@@ -276,6 +302,7 @@ impl Relay {
                 self.lists.ask(conn, ListRequest::Roster(id), roster_grants());
             }
         }
+        Flow::Continue
     }
 
     /// Holds back a permitted event, and its connection, until the principal's rate allows the event.

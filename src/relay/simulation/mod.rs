@@ -217,3 +217,14 @@ fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
         );
     }
 }
+
+#[test]
+fn the_simulation_moves_connections_between_cores() {
+    let moves = |seed| {
+        let mut world = World::new(seed, 4);
+        world.run(STEPS);
+        world.machine.moves()
+    };
+    let total: usize = (0..10).map(moves).sum();
+    assert!(total >= 10, "only {total} connections moved");
+}

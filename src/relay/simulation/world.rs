@@ -40,6 +40,8 @@ pub(super) struct World {
     pub(super) sessions: Vec<Session>,
     pub(super) clients: Vec<Client>,
     posts: Vec<Post>,
+    /// A publisher's connection that is kept open for the next POST.
+    kept_alive: Option<SimConn>,
     /// Whether no event is ever lost in this run.
     pub(super) roomy: bool,
     /// Whether the memory budget is small enough to cause evictions.
@@ -97,7 +99,8 @@ impl World {
         Self::on(machine, random, roomy, cramped)
     }
 
-    fn on(machine: Machine<Relay>, random: Random, roomy: bool, cramped: bool) -> Self {
+    fn on(mut machine: Machine<Relay>, random: Random, roomy: bool, cramped: bool) -> Self {
+        machine.allow_moves();
         let sessions = (0..10).map(|index| {
             let first_seq = if index % 2 == 0 { 1 } else { 11 };
             Session { first_seq, next_seq: first_seq, busy: false, emitter: None, events: Vec::new() }
@@ -111,6 +114,7 @@ impl World {
             sessions,
             clients: Vec::new(),
             posts: Vec::new(),
+            kept_alive: None,
             roomy,
             cramped,
         };
@@ -204,7 +208,9 @@ impl World {
                     sessions[session].busy = false;
                 }
             }
-            machine.disconnect(post.at);
+            if let Some(previous) = self.kept_alive.replace(post.at) {
+                machine.disconnect(previous);
+            }
             false
         });
     }

@@ -12,7 +12,7 @@ use crate::wire::url::Target;
 
 impl<P: Protocol> Machine<P> {
     /// Delivers a connection's next input. Returns whether there was any to deliver.
-    pub(in crate::protocol::simulation) fn take_input(&mut self, at: SimConn) -> bool {
+    pub(crate) fn take_input(&mut self, at: SimConn) -> bool {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get(&at.conn) else { return false };
         let is_blocked = core.blocks_input_of(at.conn, socket);
@@ -27,6 +27,7 @@ impl<P: Protocol> Machine<P> {
             }
             _ => self.read_request(at),
         }
+        self.move_out(at);
         true
     }
 
@@ -46,10 +47,10 @@ impl<P: Protocol> Machine<P> {
     fn read_request(&mut self, at: SimConn) {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get_mut(&at.conn) else { return };
-        let Some(SimRequest { head, mut body, principal }) = socket.requests.pop_front() else { return };
+        let Some(SimRequest { head: text, mut body, principal }) = socket.requests.pop_front() else { return };
         socket.exchange = Exchange::Answer;
-        (at.conn, &head).hash(&mut core.out.trace);
-        let head = RequestHead::decode_whole(head.as_bytes()).expect("the request head should be valid");
+        (at.conn, &text).hash(&mut core.out.trace);
+        let head = RequestHead::decode_whole(text.as_bytes()).expect("the request head should be valid");
         let target = Target::parse(head.target);
         let found = routes::find(core.protocol.paths(), target.path, head.method);
         let Some(Match { segment, route: Route::To(_, endpoint) }) = found else {
@@ -61,7 +62,12 @@ impl<P: Protocol> Machine<P> {
             None => core.protocol.on_request(&mut core.out, at.conn, endpoint, &request),
         };
         match verdict {
-            Verdict::Defer => panic!("only the gateway defers requests"),
+            Verdict::Defer => {
+                let socket = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.moves_to.is_some());
+                let socket = socket.expect("a protocol may defer a request only to move its connection");
+                socket.requests.push_front(SimRequest { head: text.clone(), body, principal });
+                (socket.exchange, socket.parked) = (Exchange::Idle, true);
+            }
             Verdict::Respond(response) => core.out.respond(at.conn, response),
             Verdict::ReadBody { tag, bytes_max } => {
                 let exchange = core.exchange_of(at.conn);

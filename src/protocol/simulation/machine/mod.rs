@@ -7,9 +7,10 @@
 pub(crate) mod drain;
 mod input;
 mod mail;
+mod moving;
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::sync::atomic::AtomicUsize;
@@ -57,6 +58,25 @@ impl<P: Protocol> Core<P> {
         &mut self.out.sockets.get_mut(&conn).expect("the connection should be open").exchange
     }
 
+    fn add_socket(&mut self, socket: Socket) -> ConnId {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.generations.push(0);
+            u32::try_from(self.generations.len() - 1).unwrap()
+        });
+        let conn = ConnId { slot, generation: self.generations[slot as usize] };
+        self.out.sockets.insert(conn, socket);
+        self.work = Work::Left;
+        conn
+    }
+
+    fn remove_socket(&mut self, conn: ConnId) -> Option<Socket> {
+        let socket = self.out.sockets.remove(&conn)?;
+        self.generations[conn.slot as usize] += 1;
+        self.free.push(conn.slot);
+        self.work = Work::Left;
+        Some(socket)
+    }
+
     /// Returns whether the core would sleep: only blocked output and future timers remain.
     fn is_idle(&self) -> bool {
         let mut sockets = self.out.sockets.iter();
@@ -93,6 +113,8 @@ pub(crate) struct Machine<P: Protocol> {
     /// Checks the protocol's invariants between callbacks.
     invariants: fn(&P),
     background: Option<Rc<RefCell<dyn BackgroundThread<P::Mail>>>>,
+    /// The new address of each connection that has moved.
+    moved: BTreeMap<SimConn, SimConn>,
 }
 
 impl<P: Protocol> Machine<P> {
@@ -113,7 +135,14 @@ impl<P: Protocol> Machine<P> {
             }
         };
         let cores = (0..cores).map(core).collect();
-        Self { cores, ingest_bytes, ingest_bytes_max: limits.stage_bytes(), invariants, background: None }
+        Self {
+            cores,
+            ingest_bytes,
+            ingest_bytes_max: limits.stage_bytes(),
+            invariants,
+            background: None,
+            moved: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn set_background(&mut self, thread: Rc<RefCell<dyn BackgroundThread<P::Mail>>>) {
@@ -122,43 +151,37 @@ impl<P: Protocol> Machine<P> {
 
     /// Opens a connection, and delivers its first request at once.
     pub(crate) fn connect(&mut self, core: usize, ask: SimRequest) -> SimConn {
-        let node = &mut self.cores[core];
-        let slot = node.free.pop().unwrap_or_else(|| {
-            node.generations.push(0);
-            u32::try_from(node.generations.len() - 1).unwrap()
-        });
-        let conn = ConnId { slot, generation: node.generations[slot as usize] };
         let mut socket = Socket::new();
         socket.requests.push_back(ask);
-        node.out.sockets.insert(conn, socket);
-        node.work = Work::Left;
-        let at = SimConn { core, conn };
+        let at = SimConn { core, conn: self.cores[core].add_socket(socket) };
         self.take_input(at);
         at
     }
 
     pub(crate) fn socket(&mut self, at: SimConn) -> Option<&mut Socket> {
+        let at = self.current(at);
         self.cores[at.core].out.sockets.get_mut(&at.conn)
     }
 
     /// Closes a connection, as the peer unless it was already closing. Returns the bytes that the peer had received.
     pub(crate) fn disconnect(&mut self, at: SimConn) -> Vec<u8> {
+        let at = self.current(at);
+        self.move_in(at);
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return Vec::new() };
         socket.end(Ending::Peer);
         self.report_closing(at.core);
         let node = &mut self.cores[at.core];
-        let Some(socket) = node.out.sockets.remove(&at.conn) else { return Vec::new() };
+        let Some(socket) = node.remove_socket(at.conn) else { return Vec::new() };
         node.protocol.on_gone(&mut node.out, at.conn, socket.ending.unwrap_or(Ending::Peer));
-        node.generations[at.conn.slot as usize] += 1;
-        node.free.push(at.conn.slot);
-        node.work = Work::Left;
         self.dispatch(at.core);
         socket.received
     }
 
     /// Starts closing a connection from the peer's side.
     pub(crate) fn hang_up(&mut self, at: SimConn) {
+        let at = self.current(at);
+        self.move_in(at);
         if let Some(socket) = self.socket(at) {
             socket.end(Ending::Peer);
             self.cores[at.core].work = Work::Left;
@@ -187,6 +210,7 @@ impl<P: Protocol> Machine<P> {
         node.out.admits = node.out.admits.min(admits.unwrap_or(Admits::Everything));
         node.out.pass(random.below(20));
         node.out.saw_backpressure.set(false);
+        self.move_some_in(core, random);
         self.fire_timers(core, random);
         for conn in self.conns(core) {
             for _ in 0..random.below(6) {
@@ -244,7 +268,7 @@ impl<P: Protocol> Machine<P> {
     fn fire_timers(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];
         let now = node.out.now;
-        let due = |socket: &Socket| socket.alarm.is_some_and(|alarm| alarm.is_due(now));
+        let due = |socket: &Socket| socket.arriving.is_none() && socket.alarm.is_some_and(|alarm| alarm.is_due(now));
         let sockets = node.out.sockets.iter();
         let due: Vec<ConnId> = sockets.filter(|(_, socket)| due(socket)).map(|(conn, _)| *conn).collect();
         for conn in due {

@@ -217,6 +217,7 @@ impl World {
 
     /// Closes all consumers for shutdown in the middle of a run, and checks their `closing` frames.
     pub(in crate::relay::simulation) fn close_for_shutdown(&mut self) {
+        self.machine.end_moves();
         for node in &mut self.machine.cores {
             while node.protocol.on_goodbye(&mut node.out) == Work::Left {}
         }
@@ -229,6 +230,9 @@ impl World {
     pub(in crate::relay::simulation) fn disconnect_all(&mut self) {
         for client in self.clients.iter_mut().filter(|client| client.alive) {
             disconnect_client(client, &mut self.machine, &mut self.sent);
+        }
+        if let Some(at) = self.kept_alive.take() {
+            self.machine.disconnect(at);
         }
         self.machine.rest(&mut self.random);
     }

@@ -33,11 +33,20 @@ impl World {
 
     /// Drains the cores, which begin at different times, and asserts that every POST is answered.
     pub(in crate::relay::simulation) fn drain(&mut self) {
-        let Self { machine, random, clients, sent, .. } = self;
+        let Self { machine, random, clients, sent, posts, .. } = self;
+        machine.end_moves();
+        // A shutdown owes no answer to a request that it has not read, as on a connection that was kept alive.
+        for post in posts {
+            if machine.socket(post.at).is_some_and(|socket| !socket.requests.is_empty()) {
+                machine.take_input(machine.current(post.at));
+            }
+        }
         machine.drain(random, |machine, random, core| {
             if machine.cores[core].stage() == Stage::Serve && random.chance(1, 3) {
-                for client in clients.iter().filter(|client| client.at.core == core) {
-                    forget_unread(client, machine, sent);
+                for client in clients.iter() {
+                    if machine.current(client.at).core == core {
+                        forget_unread(client, machine, sent);
+                    }
                 }
                 machine.begin_drain(core);
             }

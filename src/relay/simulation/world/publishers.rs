@@ -66,7 +66,8 @@ impl World {
             .filter(|session| !self.sessions[*session].busy && self.sessions[*session].emitter.is_none())
             .collect();
         let mut events = Vec::new();
-        for _ in 0..=self.random.index(20) {
+        let further_events = if self.random.chance(1, 4) { 0 } else { self.random.index(20) };
+        for _ in 0..=further_events {
             let event = if free.is_empty() || self.random.chance(1, 10) {
                 self.compose(None, "agent.online", false)
             } else {
@@ -96,7 +97,14 @@ impl World {
             }
         }
         let core = self.random.index(self.machine.cores.len());
-        let at = self.machine.connect(core, publish(body));
+        let reuses = self.random_bool();
+        let at = match self.kept_alive.take_if(|_| reuses) {
+            Some(at) => {
+                self.machine.socket(at).unwrap().requests.push_back(publish(body));
+                at
+            }
+            None => self.machine.connect(core, publish(body)),
+        };
         self.posts.push(Post { at, events });
     }
 

@@ -1,0 +1,104 @@
+//! Moves a connection that uses one session to the core that owns that session (`AEP_SESSION_AFFINITY`).
+//!
+//! An event otherwise wakes the publisher's core, the owner, the consumer's core and the publisher's core again. Unless
+//! the relay is busy enough to batch events, those wakeups cost more than all other work.
+//!
+//! A connection moves before its input is handled, and only while no other core knows of it:
+//!
+//! | Client | Moves before |
+//! |---|---|
+//! | An SSE stream whose filter names one session | its request |
+//! | A WebSocket | its first event, or its first subscription if that names one session |
+//! | A WebSocket that gets back the claim on one session | its hello |
+//! | An HTTP publisher | the POST that follows its first POST of a single event |
+//!
+//! The engine limits the moves per session, and refuses any that is unsafe. A cluster moves nothing, because its events
+//! pass through the cluster thread anyway.
+
+use std::sync::Arc;
+
+use crate::engine::service::{ConnId, CoreId, MovedState, Outbox};
+use crate::protocol::binding::Binding;
+use crate::protocol::moment::milliseconds;
+use crate::protocol::owners::SessionHome;
+use crate::protocol::principal::Principal;
+use crate::relay::Relay;
+use crate::relay::party::hello::{Hello, Party};
+use crate::relay::reader::consumers::SubscriptionSpec;
+
+/// The relay's state for a WebSocket that is on its way to another core.
+struct MovedParty {
+    party: Party,
+    principal: Option<Arc<Principal>>,
+}
+
+/// Whether this core's connections may move.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Affinity {
+    core: CoreId,
+    is_enabled: bool,
+}
+
+impl Affinity {
+    pub(super) const fn new(core: CoreId, is_enabled: bool) -> Self {
+        Self { core, is_enabled }
+    }
+
+    /// Asks the engine to move a connection. If this returns true, the input must be left unhandled.
+    #[inline]
+    pub(super) fn move_home(
+        self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        home: Option<SessionHome>,
+        message: Option<&[u8]>,
+    ) -> bool {
+        home.filter(|home| self.is_enabled && home.core != self.core)
+            .is_some_and(|home| out.move_connection(conn, home.core, home.key, message))
+    }
+}
+
+impl Relay {
+    /// Returns the home of a live subscription that can match only one session.
+    pub(super) fn subscription_home(&self, spec: &SubscriptionSpec) -> Option<SessionHome> {
+        let mut names = spec.filter.named_sessions().filter(|_| spec.live && self.affinity.is_enabled)?;
+        let first = names.next()?;
+        names.all(|name| name == first).then(|| self.shared.owners.home_of(&**first))
+    }
+
+    /// Returns the home of a reconnecting client that had claimed exactly one session.
+    pub(super) fn reconnect_home(&self, hello: &Hello) -> Option<SessionHome> {
+        let client = hello.client().filter(|_| self.affinity.is_enabled)?;
+        Some(self.shared.owners.home_of(self.shared.counts.lapsed_claims.only_session(client)?))
+    }
+
+    /// Forgets a connection that leaves this core, and returns its state.
+    pub(super) fn move_out(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
+        let principal = self.principals.remove(conn);
+        // An HTTP request is checked again on the other core, so it takes nothing along.
+        let Some(party) = self.parties.move_out(conn) else { return Box::new(()) };
+        self.reader.remove_consumer(out, &mut self.sent, conn);
+        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) {
+            self.shared.counts.lapsed_claims.disconnect(client, (self.core, conn));
+        }
+        Box::new(MovedParty { party, principal })
+    }
+
+    /// Takes over a connection from another core.
+    pub(super) fn move_in(&mut self, out: &dyn Outbox, conn: ConnId, state: MovedState) {
+        let Ok(moved) = state.downcast::<MovedParty>() else { return };
+        let MovedParty { party, principal } = *moved;
+        if let Some(principal) = principal {
+            self.principals.insert(conn, principal);
+        }
+        if party.hello.is_some() {
+            self.reader.add_consumer(conn, Binding::WebSocket);
+        }
+        // The client's previous connection may have ended in the meantime.
+        let (lapsed, now_ms) = (&self.shared.counts.lapsed_claims, milliseconds(out.time_of_day()));
+        let client = party.hello.as_ref().and_then(|hello| hello.client());
+        let sessions = client.map(|client| lapsed.continue_at(client, (self.core, conn), now_ms));
+        self.parties.move_in(conn, party);
+        self.restore_claims(conn, sessions.unwrap_or_default());
+    }
+}

@@ -1,0 +1,197 @@
+//! A connection that uses one session moves to the core that owns that session.
+//!
+//! Sessions get random owners, so each test uses enough of them that some connections must move.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use crate::support::routing::{expect_routed, roster};
+use crate::support::*;
+
+const SESSIONS: usize = 12;
+const JSON: (&str, &str) = ("Content-Type", "application/json");
+
+fn start(configure: impl FnOnce(&mut Options)) -> Relay {
+    Relay::start(|options| configure(options.env("AEP_CORES", 4).env("AEP_ADMIN", 0)))
+}
+
+fn sessions() -> impl Iterator<Item = String> {
+    (0..SESSIONS).map(|index| format!("session-{index}"))
+}
+
+fn filter(session: &str) -> String {
+    format!(r#"{{"session":"{session}"}}"#)
+}
+
+/// Returns the core of every open connection.
+fn cores(relay: &Relay) -> Vec<String> {
+    let mut admin = Http::to(relay.admin_address());
+    admin.send("GET /connections HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    let list = admin.response().json();
+    let ids = list["connections"].as_array().unwrap().iter().map(|connection| connection["id"].as_str().unwrap());
+    ids.map(|id| id.split('-').next().unwrap().to_owned()).collect()
+}
+
+fn moves(relay: &Relay) -> u64 {
+    relay.metric("connections_moved", "")
+}
+
+fn post_request(event: &str) -> Vec<u8> {
+    request("POST", "/events", &[JSON], event.as_bytes())
+}
+
+/// Connects four kinds of client to each session in turn, and expects them to end up on one core.
+fn expect_clients_to_gather(relay: &Relay) {
+    for session in sessions() {
+        wait_until("the previous connections are closed", || cores(relay).is_empty());
+        let mut sse = Sse::subscribe(relay, &[("filter", &filter(&session))]);
+        let mut consumer = Ws::consumer(relay, &filter(&session));
+        let (mut emitter, mut publisher) = (Ws::hello(relay, "emitter", &session), Http::connect(relay));
+        let events = numbered(&session, 1..=6);
+        for pair in events.chunks(2) {
+            emitter.text(&pair[0]);
+            emitter.sync();
+            publisher.send(post_request(&pair[1]));
+            assert_eq!(publisher.response().status, 202);
+        }
+        sse.expect(&events);
+        consumer.expect(&events);
+        let gathered = cores(relay);
+        assert_eq!(gathered, vec![gathered[0].clone(); 4], "{session}");
+
+        for seq in 1..=2 {
+            let other = format!("{session}-other");
+            emitter.text(event(&other, seq * 2 - 1).build());
+            emitter.sync();
+            publisher.send(post_request(&event(&other, seq * 2).build()));
+            assert_eq!(publisher.response().status, 202);
+        }
+        assert_eq!(cores(relay), gathered, "a connection moved again");
+    }
+    assert!(moves(relay) > 0);
+}
+
+#[test]
+fn every_kind_of_client_moves_once_and_loses_nothing() {
+    expect_clients_to_gather(&start(|_| {}));
+}
+
+#[test]
+fn clients_move_with_tls() {
+    if Certificate::unavailable() {
+        return;
+    }
+    expect_clients_to_gather(&start(|options| _ = options.tls(Certificate::shared())));
+}
+
+#[test]
+fn input_that_follows_a_move_at_once_is_handled_in_order() {
+    let relay = start(|_| {});
+    // The sizes are on both sides of the most input that a connection can take along.
+    for (session, padding) in sessions().zip([0, 300, 700, 900, 3000, 20_000].into_iter().cycle()) {
+        let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(padding));
+        let events: Vec<_> = (1..=41).map(|seq| event(&session, seq).data(&data).build()).collect();
+        let mut sse = Sse::subscribe(&relay, &[("filter", &filter(&session))]);
+
+        let mut emitter = Ws::hello(&relay, "emitter", &session).into_http();
+        let frames = events[..20].iter().flat_map(|event| frame_bytes(true, opcode::TEXT, event.as_bytes()));
+        emitter.send(frames.collect::<Vec<u8>>());
+        sse.expect(&events[..20]);
+
+        let mut publisher = Http::connect(&relay);
+        publisher.send(post_request(&events[20]));
+        assert_eq!(publisher.response().status, 202);
+        publisher.send(events[21..].iter().flat_map(|event| post_request(event)).collect::<Vec<u8>>());
+        (21..41).for_each(|_| assert_eq!(publisher.response().status, 202));
+        sse.expect(&events[20..]);
+    }
+    assert!(moves(&relay) > 0);
+}
+
+#[test]
+fn a_consumer_moves_even_if_its_subscription_arrives_with_its_hello() {
+    let relay = start(|_| {});
+    for session in sessions() {
+        let hello = r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"page"}}"#.to_owned();
+        let subscribe = format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, filter(&session));
+        let mut consumer = Ws::connect(&relay);
+        consumer.send([hello, subscribe].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
+        assert_eq!(consumer.json()["type"], "hello");
+        assert_eq!(consumer.json()["type"], "subscribed");
+        let events = numbered(&session, 1..=2);
+        relay.publish(&events);
+        consumer.expect(&events);
+    }
+    assert!(moves(&relay) > 0);
+}
+
+#[test]
+fn the_consumers_of_a_popular_session_spread_over_all_cores() {
+    let relay = start(|_| {});
+    let mut streams: Vec<_> = (0..60).map(|_| Sse::subscribe(&relay, &[("filter", &filter("popular"))])).collect();
+    let placed = cores(&relay);
+    for core in ["0", "1", "2", "3"] {
+        assert!(placed.iter().filter(|other| *other == core).count() >= 5, "{placed:?}");
+    }
+    assert_eq!(moves(&relay), 4);
+    let events = numbered("popular", 1..=3);
+    relay.publish(&events);
+    streams.iter_mut().for_each(|stream| stream.expect(&events));
+}
+
+#[test]
+fn a_reconnected_agent_moves_to_its_session_and_gets_its_commands() {
+    let relay = start(|options| _ = options.token("sesame"));
+    let mut sender = Ws::hello(&relay, "consumer", "page");
+    let sender_core = cores(&relay);
+    for session in sessions() {
+        let mut agent = Ws::hello(&relay, "emitter", &session);
+        agent.text(event(&session, 1).kind("attention.requested").build());
+        agent.sync();
+        let before = BTreeSet::from_iter(cores(&relay));
+        drop(agent);
+        wait_until("the claim has ended", || roster(&mut sender).is_empty());
+
+        let mut agent = Ws::hello(&relay, "emitter", &session);
+        wait_until("the claim is restored", || !roster(&mut sender).is_empty());
+        expect_routed(&mut sender, &session, &mut agent);
+        assert_eq!(BTreeSet::from_iter(cores(&relay)), before, "{session}");
+        drop(agent);
+        wait_until("the agent is gone", || cores(&relay) == sender_core && roster(&mut sender).is_empty());
+    }
+}
+
+#[test]
+fn a_shutdown_closes_connections_that_are_moving() {
+    let mut relay = start(|_| {});
+    let mut clients: Vec<_> = (0..100).map(|_| Ws::hello(&relay, "consumer", "page")).collect();
+    for (index, client) in clients.iter_mut().enumerate() {
+        client.text(format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, filter(&index.to_string())));
+        if index == 50 {
+            relay.signal("TERM");
+        }
+    }
+    for mut client in clients {
+        while client.json()["type"] != "closing" {}
+        client.expect_close(1001);
+    }
+    assert!(relay.exit_status().success());
+}
+
+#[test]
+fn nothing_moves_until_a_reload_turns_session_affinity_on() {
+    let directory = scratch("affinity");
+    fs::create_dir_all(&directory).unwrap();
+    let file = directory.join("relay.toml");
+    fs::write(&file, "session-affinity = false").unwrap();
+    let relay = start(|options| _ = options.env("AEP_CONFIG", file.display()));
+    let subscribe = |session: String| Sse::subscribe(&relay, &[("filter", &filter(&session))]);
+    let _before: Vec<_> = sessions().map(subscribe).collect();
+    assert_eq!(moves(&relay), 0);
+
+    fs::write(&file, "session-affinity = true").unwrap();
+    relay.reload();
+    let _after: Vec<_> = sessions().map(subscribe).collect();
+    assert!(moves(&relay) > 0);
+    fs::remove_dir_all(directory).unwrap();
+}
