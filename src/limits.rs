@@ -32,7 +32,7 @@ pub struct Limits {
     /// Maximum bytes queued for one connection; beyond it, the client is a slow consumer. An empty queue accepts any
     /// one message.
     pub write_queue_bytes_max: usize,
-    /// Maximum total bytes in slow consumers' backlogs. Above it, the connection with the largest backlog is closed.
+    /// Maximum total bytes in slow consumers' backlogs. Above it, consumers with large, stalled backlogs are closed.
     pub backlog_bytes_max: usize,
     /// Maximum bytes of delivery blocks per core. Above it, the oldest block's unsent bytes move to backlogs.
     pub delivery_bytes_max: usize,

@@ -95,7 +95,7 @@ pub(super) struct ControlFlags {
 #[repr(align(128))]
 struct Load {
     connections: AtomicUsize,
-    largest_backlog_bytes: AtomicUsize,
+    highest_backlog_cost: AtomicU64,
 }
 
 /// How much the receive budget lets a connection read.
@@ -356,22 +356,22 @@ impl Process {
         self.limits.backlog_bytes_max.saturating_sub(self.backlog_bytes.load(Ordering::Relaxed))
     }
 
-    /// Publishes the size of a core's largest backlog, and returns whether it is the largest in the process. If another
-    /// core has a larger one, wakes that core.
-    pub(super) fn has_largest_backlog(&self, core: CoreId, bytes: usize) -> bool {
+    /// Publishes the cost of a core's costliest backlog, and returns whether it is the highest in the process. If
+    /// another core has a higher one, wakes that core.
+    pub(super) fn has_costliest_backlog(&self, core: CoreId, cost: u64) -> bool {
         if let Some(load) = self.load(core) {
-            load.largest_backlog_bytes.store(bytes, Ordering::Relaxed);
+            load.highest_backlog_cost.store(cost, Ordering::Relaxed);
         }
-        let largest = |load: &Load| load.largest_backlog_bytes.load(Ordering::Relaxed);
-        let holder = (0..).map(CoreId).zip(&self.loads).max_by_key(|(_, load)| largest(load));
+        let highest = |load: &Load| load.highest_backlog_cost.load(Ordering::Relaxed);
+        let holder = (0..).map(CoreId).zip(&self.loads).max_by_key(|(_, load)| highest(load));
         match holder {
-            Some((other, load)) if other != core && largest(load) > bytes => {
+            Some((other, load)) if other != core && highest(load) > cost => {
                 if let Some(inbox) = self.inboxes.get(usize::from(other.0)) {
                     inbox.wake();
                 }
                 false
             }
-            _ => bytes > 0,
+            _ => cost > 0,
         }
     }
 
@@ -523,12 +523,12 @@ mod tests {
     }
 
     #[test]
-    fn the_core_with_the_largest_backlog_is_the_one_to_cut() {
+    fn the_core_with_the_costliest_backlog_is_the_one_to_cut() {
         let process = process(2, |limits| limits.backlog_bytes_max = 100);
         process.count_backlog(None, 0, 101);
         assert!(process.is_backlog_over());
-        assert!(process.has_largest_backlog(CoreId(0), 60));
-        assert!(process.has_largest_backlog(CoreId(1), 61));
-        assert!(!process.has_largest_backlog(CoreId(0), 60));
+        assert!(process.has_costliest_backlog(CoreId(0), 60));
+        assert!(process.has_costliest_backlog(CoreId(1), 61));
+        assert!(!process.has_costliest_backlog(CoreId(0), 60));
     }
 }

@@ -97,8 +97,8 @@
 //!   then wait for the queue to empty ([`Outbox::notify_drained`]), drop the message and notify the client later, or
 //!   disconnect the client ([`Outbox::cut`]).
 //! - When all write queues together exceed their limit, the engine calls [`Service::on_overflow`] for the connection
-//!   with the largest queue. If the protocol does not disconnect that client, the engine does so without a closing
-//!   message.
+//!   with the largest and most stalled queue. If the protocol does not disconnect that client, the engine does so
+//!   without a closing message.
 //! - [`Outbox::push_text`] and [`Outbox::write_text_run`] add the WebSocket frame header themselves, which saves
 //!   copying the text. `engine/websocket::a_text_of_any_length_is_one_frame`.
 //! - Queueing data before the SSE stream or WebSocket is open returns [`Pushed::NotOpen`]. If a callback accepts a

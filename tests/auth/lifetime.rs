@@ -121,7 +121,7 @@ fn connections_that_moved_to_another_core_keep_their_grants_and_can_be_revoked()
         .map(|index| {
             let session = format!("session-{index}");
             let filter = json!({"session": session});
-            let token = granting(json!({"publish": {"sessions": [session]}, "read": [{"filter": filter}]}));
+            let token = granting(json!({"publish": [filter], "read": [{"filter": filter}]}));
             let mut sse = server.stream(&token, &[("filter", &filter.to_string())]);
             let mut ws = server.socket(&token, "agent");
             let events = numbered(&session, 1..=1);

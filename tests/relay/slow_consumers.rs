@@ -437,6 +437,29 @@ fn all_backlogs_together_have_a_budget() {
 }
 
 #[test]
+fn stalled_consumers_are_disconnected_before_a_new_one_with_a_larger_backlog() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_CORES", 1).env("AEP_MAX_BODY", 1024 * KIB);
+        options.env("AEP_DELIVERY_BYTES", 4096 * KIB).env("AEP_BACKLOG_BYTES", 2048 * KIB);
+    });
+    // Gives a new consumer an event that it does not read. Four later ones push that event into a backlog.
+    let fall_behind = |index: usize, bytes: usize| {
+        let session = format!("session-{index}");
+        let stream = Sse::narrow(&relay, &[("filter", &json!({"session": session}).to_string())]);
+        let unread = [event(&session, 1).data(&json!({"text": "x".repeat(bytes)}).to_string()).build()];
+        relay.publish(&unread);
+        (stream, unread)
+    };
+    let _stalled: Vec<_> = (0..4).map(|index| fall_behind(index, 900 * KIB)).collect();
+    thread::sleep(Duration::from_secs(3));
+
+    let (mut reader, unread) = fall_behind(4, 1000 * KIB);
+    let _later: Vec<_> = (5..9).map(|index| fall_behind(index, 900 * KIB)).collect();
+    wait_until("three consumers are disconnected", || relay.metric("slow_consumers", "") >= 3);
+    reader.expect(&unread);
+}
+
+#[test]
 fn a_replay_is_paced_by_the_socket() {
     const READERS: usize = 20;
     let relay = Relay::start(|options| {

@@ -28,7 +28,7 @@ pub(super) mod spare;
 use std::ops::{Deref, DerefMut};
 
 use crate::base::slab::Slab;
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::blocks::Blocks;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
@@ -132,11 +132,28 @@ impl Connections {
         &mut self.lists
     }
 
-    /// Returns the consumer with the largest backlog, and the backlog's size.
-    pub(in crate::engine) fn largest_backlog(&self) -> Option<(ConnId, usize)> {
-        let bytes = |id: &ConnId| self.get(*id).map_or(0, |conn| conn.queue.backlog_bytes());
-        let behind = self.lists.behind().map(|id| (*id, bytes(id)));
-        behind.max_by_key(|(_, bytes)| *bytes).filter(|(_, bytes)| *bytes > 0)
+    /// Returns the backlog that is the first to give up when memory runs out.
+    pub(in crate::engine) fn costliest_backlog(&self, now: Now) -> Option<BacklogCost> {
+        let backlogs = self.lists.behind().filter_map(|id| Some(BacklogCost::of(*id, self.get(*id)?, now)));
+        backlogs.max_by_key(|backlog| backlog.cost).filter(|backlog| backlog.bytes > 0)
+    }
+}
+
+/// How much a slow consumer's backlog is in the way of others.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::engine) struct BacklogCost {
+    pub(in crate::engine) conn: ConnId,
+    pub(in crate::engine) bytes: usize,
+    /// The bytes, counted once more for each second in which the socket has accepted nothing. By size alone, a reader
+    /// in the middle of a large event would be disconnected before consumers that have long stopped reading.
+    pub(in crate::engine) cost: u64,
+}
+
+impl BacklogCost {
+    fn of(id: ConnId, conn: &Connection, now: Now) -> Self {
+        let bytes = conn.queue.backlog_bytes();
+        let stalled_seconds = now.0.saturating_sub(conn.progress_at.0) / 1000;
+        Self { conn: id, bytes, cost: (bytes as u64).saturating_mul(1 + stalled_seconds) }
     }
 }
 

@@ -224,18 +224,18 @@ impl<S: Service> ServiceHost<S> {
         }
     }
 
-    /// While the backlogs exceed their total limit, disconnects the consumer with the largest one, if it is on this
+    /// While the backlogs exceed their total limit, disconnects the consumer with the costliest one, if it is on this
     /// core.
     pub(super) fn cut_backlogs(&mut self) {
         while self.context.resources.process.is_backlog_over() {
-            let largest = self.context.connections.largest_backlog();
-            let bytes = largest.map_or(0, |(_, bytes)| bytes);
+            let costliest = self.context.connections.costliest_backlog(self.now());
             let resources = &self.context.resources;
-            let Some((id, _)) = largest.filter(|_| resources.process.has_largest_backlog(resources.core, bytes)) else {
-                return;
-            };
-            self.cut_for_memory(id);
-            if let Some(mut conn) = self.find(id).filter(|conn| conn.queue.backlog_bytes() == bytes) {
+            let cost = costliest.map_or(0, |backlog| backlog.cost);
+            // A core without backlogs must publish that too.
+            let is_costliest = resources.process.has_costliest_backlog(resources.core, cost);
+            let Some(backlog) = costliest.filter(|_| is_costliest) else { return };
+            self.cut_for_memory(backlog.conn);
+            if let Some(mut conn) = self.find(backlog.conn).filter(|conn| conn.queue.backlog_bytes() == backlog.bytes) {
                 // The backlog is one partly sent message, which only ending the connection can free.
                 conn.end(Ending::SlowConsumer);
                 self.remove_ended();
@@ -248,7 +248,7 @@ impl<S: Service> ServiceHost<S> {
         while !self.context.connections.reclaim_blocks(&mut self.context.resources) {
             self.cut_backlogs();
             if self.context.resources.process.is_backlog_over() {
-                // Another core has the largest backlog, and has been woken.
+                // Another core has the costliest backlog, and has been woken.
                 return self.context.resources.next_wakeup.note(self.now().after(Duration::from_millis(1)));
             }
         }

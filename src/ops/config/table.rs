@@ -364,7 +364,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "backlog-bytes",
         heading: "Memory",
-        help: "Maximum total bytes queued for slow consumers. Above it, the consumer with the largest backlog is disconnected",
+        help: "Maximum total bytes queued for slow consumers. Above it, the consumers with the largest and most stalled backlogs are disconnected",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
