@@ -43,10 +43,15 @@ pub(super) fn start(
         import_snapshot(&mut database, path, config, shared)
             .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))?;
     }
-    let worker = ArchiveWorker::attach(database, relays, Arc::clone(shared), metrics.thread_features(HISTORY))
+    let mut worker = ArchiveWorker::attach(database, relays, Arc::clone(shared), metrics.thread_features(HISTORY))
         .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
-    let run = move || worker.run(now_ms, &mut |core, mail| poster.send_fanout(core, OneOf::First(mail)));
-    Ok(spawn(HISTORY, run).map_err(|error| format!("cannot start the history thread: {error}"))?)
+    let cannot_start = |error| format!("cannot start the history thread: {error}");
+    let writeback = spawn("history-sync", worker.start_writeback()).map_err(cannot_start)?;
+    let run = move || {
+        worker.run(now_ms, &mut |core, mail| poster.send_fanout(core, OneOf::First(mail)));
+        let _ended = writeback.join();
+    };
+    Ok(spawn(HISTORY, run).map_err(cannot_start)?)
 }
 
 /// Moves the snapshot's events into the database, and restores its claims. An erasure cannot reach a snapshot, so its

@@ -64,6 +64,12 @@ pub(super) fn require(path: &Path) -> Result<(), StoreError> {
     })
 }
 
+/// Opens a file, and returns the result of writing it through to the disk. Closing the file releases this process's
+/// POSIX locks on it, so it must not be a database or its `-shm` file.
+pub(super) fn try_sync_file(path: &Path) -> io::Result<io::Result<()>> {
+    File::open(path).map(|file| file.sync_data())
+}
+
 /// Returns whether a process holds the lock file at `path`.
 pub(super) fn is_locked(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
@@ -176,15 +182,18 @@ impl DataDirectory {
         fs::metadata(self.path.join(name)).map_or(0, |file| file.len())
     }
 
-    /// Writes a file through to the disk. Closing the file releases this process's POSIX locks on it, so it must not be
-    /// a database or its `-shm` file.
+    pub(super) fn path_of(&self, name: &str) -> PathBuf {
+        self.path.join(name)
+    }
+
+    /// Calls [`try_sync_file`] for a file in the directory.
     pub(super) fn sync_file(&self, name: &str) -> Result<(), StoreError> {
         #[cfg(any(test, fuzzing))]
         if self.path == Path::new(PLACEHOLDER) {
             return Ok(());
         }
-        let path = self.path.join(name);
-        File::open(&path).and_then(|file| file.sync_data()).map_err(|error| StoreError::Directory(path, error))
+        let path = self.path_of(name);
+        try_sync_file(&path).flatten().map_err(|error| StoreError::Directory(path, error))
     }
 
     /// Creates the reserve. Fails unless [`SPARE_BYTES`] remain free after that.

@@ -10,6 +10,7 @@ pub(crate) mod import;
 pub(crate) mod label;
 mod removal;
 mod timeline;
+mod writeback;
 
 use std::collections::VecDeque;
 use std::hash::Hasher;
@@ -35,6 +36,7 @@ use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
 use disk::DiskStore;
 use removal::{RemovalStep, UnloggedRemoval};
+use writeback::LogWriteback;
 
 /// How often commits are written through to the disk, and the age limit is checked.
 const TICK_MS: u64 = 1000;
@@ -69,6 +71,7 @@ pub(crate) struct ArchiveWorker {
     erasures: Vec<(u64, CoreId, Box<Erasure>)>,
     /// The bytes of new events, halved at every tick.
     recent_bytes: u64,
+    writeback: Option<LogWriteback>,
     ticked_ms: u64,
     /// When the thread started or last got a request.
     busy_ms: Option<u64>,
@@ -115,6 +118,7 @@ impl ArchiveWorker {
             unlogged: Default::default(),
             erasures: Vec::new(),
             recent_bytes: 0,
+            writeback: None,
             ticked_ms: 0,
             busy_ms: None,
             is_untidy: true,
@@ -124,6 +128,13 @@ impl ArchiveWorker {
             read_logged_ms: None,
             damage_logged_ms: None,
         })
+    }
+
+    /// Returns the function of a thread that writes the log to the disk in advance. It ends after this worker.
+    pub(crate) fn start_writeback(&mut self) -> impl FnOnce() + Send + use<> {
+        let (writeback, run) = LogWriteback::new(self.database.log_syncer());
+        self.writeback = Some(writeback);
+        run
     }
 
     /// Serves the owners until all have ended. `now_ms` returns the time of day.
@@ -220,6 +231,9 @@ impl ArchiveWorker {
                 self.status.set_committed(bounds.last, bounds.disordered);
                 self.metrics.history_events.add(stored);
                 self.recent_bytes += bytes;
+                if let Some(writeback) = &mut self.writeback {
+                    writeback.on_commit(bytes);
+                }
                 (is_written, self.is_untidy) = (true, true);
             }
             self.note_outcome(result.map(drop), now_ms);

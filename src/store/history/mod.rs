@@ -47,13 +47,14 @@ mod upkeep;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rusqlite::{Connection, params};
 
 use super::StoreError;
 use super::directory::{self, DataDirectory};
+use crate::base::mutex::lock;
 pub(super) use backup::{mark_copy, open_original};
 pub(crate) use by_arrival::ScannedEvent;
 pub(crate) use by_position::ScannedPlace;
@@ -72,6 +73,7 @@ pub(crate) use rows::{
     Placement, ProcessRow, RemovalCause, RemovedAmount, StoredSession,
 };
 pub(super) use schema::NEWEST_SCHEMA;
+pub(crate) use schema::PAGE_BYTES;
 use scrub::ScrubStage;
 use segments::SegmentTable;
 use thinning::{ThinnedRange, ThinningStage};
@@ -154,6 +156,8 @@ pub(crate) struct HistoryDatabase {
     is_stale: bool,
     /// Whether a commit may not have reached the disk yet.
     is_unsynced: bool,
+    /// The unreported failure of a [`HistoryDatabase::log_syncer`].
+    log_failure: Arc<Mutex<Option<StoreError>>>,
     #[cfg(test)]
     fails_commits: bool,
 }
@@ -239,6 +243,7 @@ impl HistoryDatabase {
             half_erased: Vec::new(),
             is_stale: true,
             is_unsynced: false,
+            log_failure: Arc::default(),
             #[cfg(test)]
             fails_commits: false,
         }
@@ -407,7 +412,19 @@ impl HistoryDatabase {
             }
             self.is_unsynced = is_held_back;
         }
-        Ok(())
+        lock(&self.log_failure).take().map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Returns a function with which another thread can write the log to the disk. The next [`HistoryDatabase::sync`]
+    /// reports its failure, because the kernel may report that only once.
+    pub(crate) fn log_syncer(&self) -> impl Fn() + Send + use<> {
+        let (path, failure) = (self.directory.path_of(LOG_FILE), Arc::clone(&self.log_failure));
+        move || {
+            // A file that cannot be opened, as when descriptors run out, is left to `sync`.
+            if let Ok(Err(error)) = directory::try_sync_file(&path) {
+                *lock(&failure) = Some(StoreError::Directory(path.clone(), error));
+            }
+        }
     }
 
     /// Writes all commits to the disk, and empties the write-ahead log.

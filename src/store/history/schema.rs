@@ -8,7 +8,7 @@ use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::store::StoreError;
 
-pub(super) const PAGE_BYTES: u64 = 8192;
+pub(crate) const PAGE_BYTES: u64 = 8192;
 /// How long a write waits for another process's lock before it fails.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
