@@ -1,7 +1,7 @@
 //! The errors of requests to a relay.
 
-use std::fmt;
 use std::time::Duration;
+use std::{fmt, io};
 
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
@@ -11,7 +11,7 @@ use crate::wire::json::value_at;
 pub(in crate::commands) enum LinkError {
     /// The relay is unreachable, the connection failed or the response is unusable.
     Failed(String),
-    /// An open WebSocket has been silent for too long.
+    /// The link has been silent for too long, which says nothing about the relay.
     Timeout(String),
     Refused(RelayRefusal),
 }
@@ -90,6 +90,21 @@ impl LinkError {
         }
         Self::Failed(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))
     }
+
+    /// Like [`Self::unreachable`], but a timeout is reported as such.
+    pub(super) fn from_io(url: &RelayUrl, error: &io::Error) -> Self {
+        if is_timeout(error) { Self::no_answer(url, error) } else { Self::unreachable(url, error) }
+    }
+
+    /// Describes a timeout while connecting to `url` or waiting for its response.
+    pub(super) fn no_answer(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
+        Self::Timeout(Self::unreachable(url, reason).to_string())
+    }
+}
+
+/// Returns whether an error is a timeout. A socket's own timeout is reported as `WouldBlock`.
+pub(super) fn is_timeout(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
 impl fmt::Display for LinkError {

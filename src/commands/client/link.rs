@@ -180,10 +180,10 @@ impl RelayLink {
     }
 
     fn unreachable(&self, error: &ureq::Error) -> LinkError {
-        let why = match error {
-            ureq::Error::Io(error) => error.to_string(),
-            error => error.to_string(),
-        };
-        LinkError::unreachable(self.http.url(), &why)
+        match error {
+            ureq::Error::Io(error) => LinkError::from_io(self.http.url(), error),
+            ureq::Error::Timeout(_) => LinkError::no_answer(self.http.url(), error),
+            error => LinkError::unreachable(self.http.url(), error),
+        }
     }
 }

@@ -20,7 +20,7 @@ use tungstenite::protocol::WebSocketConfig;
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Bytes, Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
 
-use super::error::{LinkError, RelayRefusal};
+use super::error::{LinkError, RelayRefusal, is_timeout};
 use super::stream::MESSAGE_BYTES_MAX;
 use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp, connect_unix, ignore_closed};
 use crate::ops::relay_url::RelayUrl;
@@ -98,7 +98,7 @@ impl RelaySocket {
             None => resolve(request.uri(), if url.is_secure() { 443 } else { 80 })
                 .and_then(|addresses| connect_tcp(&addresses, DEFAULT_TIMEOUT)),
         };
-        let stream = stream.map_err(|error| failed(&error))?;
+        let stream = stream.map_err(|error| LinkError::from_io(url, &error))?;
         let connection = stream.try_clone().map_err(|error| failed(&error))?;
         ignore_closed(connection.set_read_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
         ignore_closed(connection.set_write_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
@@ -122,8 +122,9 @@ impl RelaySocket {
                 let text = answer.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default();
                 LinkError::Refused(RelayRefusal::read(answer.status().as_u16(), &text))
             }
+            HandshakeError::Failure(Error::Io(cause)) if is_timeout(&cause) => LinkError::no_answer(url, &cause),
             HandshakeError::Failure(error) => failed(&error),
-            HandshakeError::Interrupted(_) => failed(&"the WebSocket handshake timed out"),
+            HandshakeError::Interrupted(_) => LinkError::no_answer(url, &"the WebSocket handshake timed out"),
         })?;
         let mut this = Self { socket, connection, has_read, next_ping: Instant::now() + PING_INTERVAL, dead_at: None };
         this.send(hello)?;
@@ -274,7 +275,7 @@ fn resolve(uri: &Uri, port: u16) -> io::Result<Vec<SocketAddr>> {
 
 fn connection_error(error: &Error) -> LinkError {
     LinkError::Failed(match error {
-        Error::Io(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+        Error::Io(error) if is_timeout(error) => {
             return LinkError::Timeout("timed out waiting for the relay".to_owned());
         }
         Error::ConnectionClosed => "the relay closed the connection".to_owned(),

@@ -234,26 +234,39 @@ fn a_question_can_be_answered_after_its_link_has_gone_silent() {
 
 #[test]
 fn a_question_stays_open_while_the_network_is_down() {
-    answer_after_an_outage(false);
+    answer_after_an_outage(&[]);
 }
 
 #[test]
 fn a_question_stays_open_if_another_is_asked_while_the_network_is_down() {
-    answer_after_an_outage(true);
+    answer_after_an_outage(&[permission("pwd")]);
 }
 
-fn answer_after_an_outage(asks_again: bool) {
+#[test]
+fn a_question_stays_open_if_events_are_stuck_in_front_of_another_while_the_network_is_down() {
+    let call = hook("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": "pwd"}}));
+    answer_after_an_outage(&[call, permission("pwd")]);
+}
+
+/// Runs a hook for each of `inputs` during the outage.
+fn answer_after_an_outage(inputs: &[Value]) {
     let setup = Setup::new("codex");
     let wire = crate::wire::Wire::to(setup.relay.address());
-    let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address)]);
+    // The listener takes this hook's timeout, which must expire during the outage.
+    let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address), "--timeout=5s"]);
     assert_eq!(setup.respond(&question, &json!({}))["type"], "control.rejected");
     let listeners = || setup.relay.get("/connections").json()["connections"].as_array().unwrap().clone();
     let claimant = || listeners().into_iter().find(|one| one["sessions"][0] == "s");
     let first = claimant().unwrap();
     // The listener notices the silence, and its first attempt to reconnect times out too.
     wire.stalled_during(|| {
-        let _second = asks_again.then(|| setup.start(&permission("pwd"), &[&format!("--url=http://{}", wire.address)]));
-        std::thread::sleep(std::time::Duration::from_secs(22));
+        let start = |input| {
+            let hook = setup.start(input, &[&format!("--url=http://{}", wire.address)]);
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            hook
+        };
+        let _hooks: Vec<_> = inputs.iter().map(start).collect();
+        std::thread::sleep(std::time::Duration::from_secs(22 - inputs.len() as u64));
     });
     wait_until("only a new connection claims the session", || claimant().is_some_and(|one| one != first));
     setup.answer(&question, &json!({"option": "allow"}));

@@ -19,7 +19,7 @@ use super::delivery::BacklogDelivery;
 use super::mapping::{DraftEvent, json, text_of};
 use super::session::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
 use super::{HookResult, POLL_INTERVAL, answer, watchdog};
-use crate::commands::client::error::{LinkError, RelayRefusal};
+use crate::commands::client::error::{LinkError, RelayRefusal, is_timeout};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
 use crate::ops::clock::now_ms;
@@ -65,11 +65,11 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             continue;
         };
         let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
-        let (lost, went_silent) = *listener
-            .lost
-            .get_or_insert_with(|| (Instant::now(), matches!(error.downcast_ref(), Some(LinkError::Timeout(_)))));
+        let (lost, went_silent) = listener.lost.get_or_insert_with(|| (Instant::now(), false));
+        *went_silent |=
+            matches!(error.downcast_ref(), Some(LinkError::Timeout(_))) || error.downcast_ref().is_some_and(is_timeout);
         // A silent link says nothing about the relay, so questions last until their own wait ends.
-        let is_over = is_final || (!went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout));
+        let is_over = is_final || (!*went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout));
         let mut session = files.lock(false)?;
         // A hook whose question has not been published does not wait for the relay to return.
         let failed = session.questions().iter().filter(|open| {
@@ -129,7 +129,7 @@ struct AnswerListener<'a> {
     commands: VecDeque<String>,
     /// The source and id of recent commands, each with its acknowledgement.
     acks: VecDeque<([String; 2], String)>,
-    /// When the connection was lost, and whether it went silent rather than ended.
+    /// When the connection was lost, and whether anything has timed out since.
     lost: Option<(Instant, bool)>,
 }
 

@@ -71,8 +71,8 @@ impl EventBacklog {
         let (path, session, (sender, locked)) = (self.sender_path(session), session.to_owned(), mpsc::channel());
         let wait = move || drop(sender.send(SendingLock::wait(&session, path)));
         thread::Builder::new().name("lock".to_owned()).spawn(wait)?;
-        locked
-            .recv_timeout(timeout)
-            .map_err(|_| io::Error::other("earlier events are still being sent; see --timeout"))?
+        locked.recv_timeout(timeout).map_err(|_| {
+            io::Error::new(io::ErrorKind::TimedOut, "earlier events are still being sent; see --timeout")
+        })?
     }
 }
