@@ -173,6 +173,41 @@ fn sockets_that_the_relay_has_closed_still_count() {
     let _admitted: Vec<_> = (0..250).map(|_| Sse::subscribe(&relay, &[])).collect();
 }
 
+/// Requests a history of about 200 KB, and shuts down the sending side once the response has begun.
+fn half_closed_download(relay: &Relay) -> Http {
+    let mut http = Http::connect_narrow(relay);
+    http.send(request("GET", "/history?session=stored", &[], b""));
+    http.stream().peek(&mut [0]).unwrap();
+    http.finish();
+    http
+}
+
+fn store_history(relay: &Relay) {
+    relay.publish(&(1..=10).map(|seq| noise("stored", seq, 20_000)).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_half_closed_client_gets_its_whole_response_while_socket_memory_is_short() {
+    let relay = small_relay(|options| _ = options.env("AEP_CORES", 1));
+    store_history(&relay);
+    let mut downloads: Vec<_> = (0..30).map(|_| half_closed_download(&relay)).collect();
+    wait_until("over half of the budget is in use", || relay.metric("socket_bytes", "") as usize > 4 * MIB);
+    for http in &mut downloads {
+        assert!(http.response().text().len() > 200_000);
+        http.expect_end();
+    }
+}
+
+#[test]
+fn aborted_downloads_do_not_count_towards_the_socket_budget() {
+    let relay = small_relay(|_| {});
+    store_history(&relay);
+    let downloads: Vec<_> = (0..10).map(|_| half_closed_download(&relay)).collect();
+    wait_until("the responses are counted", || relay.metric("socket_bytes", "") as usize > MIB / 2);
+    drop(downloads);
+    wait_until("nothing is counted", || relay.metric("socket_bytes", "") == 0);
+}
+
 #[test]
 fn a_probe_closes_a_vanished_claimant_but_not_one_that_is_too_busy_to_read() {
     let relay = Relay::start(|options| {

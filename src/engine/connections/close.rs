@@ -38,6 +38,21 @@ impl ConnectionMut<'_> {
         }
     }
 
+    /// Ends a connection whose peer has sent EOF, and whose output has all been written.
+    ///
+    /// While the kernel holds much of an HTTP response, the connection lingers instead, until the peer's
+    /// acknowledgement or reset causes another EOF event. A closed socket cannot be measured, so its output would go on
+    /// counting towards the socket budget although an aborted download has freed it.
+    pub(in crate::engine) fn end_after_delivery(&mut self, ending: Ending) {
+        let (conn, resources) = (&mut *self.conn, &mut *self.resources);
+        let may_linger = matches!(conn.protocol, ProtocolState::Http(_)) && !resources.draining;
+        if may_linger && resources.socket_budget.measure(&conn.socket, &mut conn.socket_use, resources.clock.now()) {
+            self.finish(ending);
+        } else {
+            self.end(ending);
+        }
+    }
+
     /// Ends a connection whose peer took too long to read the last bytes. Counts it if it loses data in a drain.
     pub(in crate::engine) fn give_up(&mut self, ending: Ending) {
         if self.resources.draining && !self.conn.queue.is_empty() {

@@ -243,8 +243,7 @@ impl ConnectionMut<'_> {
             if conn.close_state.on_written() {
                 conn.socket.shut_write();
                 if conn.flags.peer_ended && !conn.flags.readable {
-                    self.end(Ending::Complete);
-                    return;
+                    return self.end_after_delivery(Ending::Complete);
                 }
             }
         } else if conn.flags.writable {

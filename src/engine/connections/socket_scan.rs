@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
-use crate::engine::connection::Connection;
 use crate::engine::connection::socket_use::SocketUse;
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::socket_budget::{SOCKET_BYTES_FREE, SocketBudget};
 use crate::engine::connections::{ConnectionMut, Connections};
@@ -75,9 +75,12 @@ impl Connections {
         if !budget.measure(&conn.socket, &mut conn.socket_use, now) {
             return budget.release(&mut conn.socket_use);
         }
-        let ending = conn.close_state.ending();
-        let is_given_up =
-            matches!(ending, Some(Ending::Peer | Ending::SlowConsumer | Ending::Silent | Ending::Timeout));
+        let is_given_up = match conn.close_state.ending() {
+            Some(Ending::SlowConsumer | Ending::Silent | Ending::Timeout) => true,
+            // An HTTP client that has only shut down its sending side still reads its response.
+            Some(Ending::Peer) => matches!(conn.protocol, ProtocolState::WebSocket(_)),
+            _ => false,
+        };
         // A Unix socket's output is already with its peer, so a reset would free nothing.
         if is_given_up && budget.is_tight() && conn.socket.unanswered_time().is_some() {
             conn.socket.reset_on_close();

@@ -199,10 +199,10 @@ fn on_end<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
     conn.flags.readable = false;
     conn.flags.peer_ended = true;
     match (&conn.protocol, conn.close_state.phase()) {
-        (_, ClosePhase::Lingering(_)) => conn.end(Ending::Complete),
+        (_, ClosePhase::Lingering(_)) => conn.end_after_delivery(Ending::Complete),
         (_, ClosePhase::Finishing(_) | ClosePhase::Over) => {}
         // An incomplete request is dropped, but queued responses are still sent.
-        (ProtocolState::Http(_), ClosePhase::Open) if conn.queue.is_empty() => conn.end(Ending::Peer),
+        (ProtocolState::Http(_), ClosePhase::Open) if conn.queue.is_empty() => conn.end_after_delivery(Ending::Peer),
         (ProtocolState::Http(_), ClosePhase::Open) => conn.finish(Ending::Peer),
         // EOF without a close frame is an abnormal closure.
         (ProtocolState::WebSocket(_), ClosePhase::Open) => conn.end(Ending::Peer),

@@ -134,7 +134,9 @@ impl<S: Service> ServiceHost<S> {
         let Some(mut conn) = self.find(id) else { return };
         let (ClosePhase::Finishing(linger) | ClosePhase::Lingering(linger)) = conn.close_state.phase() else { return };
         let until = linger.deadline(conn.progress_at);
-        let awaits_reader = linger.is_response() && !draining && !conn.queue.is_empty();
+        // After the peer's EOF, a connection lingers only while the kernel holds its response.
+        let has_output = !conn.queue.is_empty() || conn.flags.peer_ended;
+        let awaits_reader = linger.is_response() && !draining && has_output;
         if linger.is_extensible() && !until.is_due(now) {
             conn.set_deadline(until);
         } else if awaits_reader && !conn.progress_at.after(keep_alive_time).is_due(now) {
