@@ -93,7 +93,7 @@ impl StreamCursor {
     /// Returns the cursor as it is sent to clients.
     pub(crate) fn text(&self) -> String {
         let mut text = Vec::new();
-        encode(&mut text, self.timeline, &self.arrivals);
+        encode(&mut text, self.timeline, self.arrivals.iter().copied());
         text.into_iter().map(char::from).collect()
     }
 
@@ -130,9 +130,9 @@ fn split_tag(timeline: u64) -> (u64, u16) {
 }
 
 /// Replaces `text` with a cursor. Returns the cursor's base and width.
-fn encode(text: &mut Vec<u8>, timeline: u64, arrivals: &[u64]) -> (u64, usize) {
-    let lowest = arrivals.iter().copied().min().unwrap_or(0);
-    let (highest, (_, tag)) = (arrivals.iter().copied().max().unwrap_or(0), split_tag(timeline));
+fn encode(text: &mut Vec<u8>, timeline: u64, arrivals: impl ExactSizeIterator<Item = u64> + Clone) -> (u64, usize) {
+    let lowest = arrivals.clone().min().unwrap_or(0);
+    let (highest, (_, tag)) = (arrivals.clone().max().unwrap_or(0), split_tag(timeline));
     let base = if tag == 0 || highest < tag.into() {
         lowest
     } else {

@@ -90,8 +90,8 @@ impl LiveCursor {
             }
         }
         if self.text.is_empty() {
-            let entries: Vec<u64> = self.arrivals.iter().map(|at| at.saturating_sub(self.offset)).collect();
-            (self.base, self.width) = encode(&mut self.text, self.timeline, &entries);
+            let entries = self.arrivals.iter().map(|at| at.saturating_sub(self.offset));
+            (self.base, self.width) = encode(&mut self.text, self.timeline, entries);
             self.stale = 0;
         }
         &self.text

@@ -33,40 +33,59 @@ pub(crate) fn append_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: Op
     }
 }
 
-/// Encodes a cursor on its own. `sub` is the JSON text of a subscription's id, or empty if the message is for all live
+/// Appends a cursor on its own. `sub` is the JSON text of a subscription's id, or empty if the message is for all live
 /// subscriptions of a connection. `ends_replay` adds the marker that live events follow.
-pub(crate) fn position(binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) -> Vec<u8> {
-    let Binding::Stream(framing) = binding else {
-        let mut frame = subscription_frame("cursor", sub);
-        frame.string("cursor", &String::from_utf8_lossy(cursor));
-        if ends_replay {
-            frame.raw("live", b"true");
-        }
-        return text_frame(frame);
-    };
-    let end: &[u8] = if ends_replay { b"\n: live\n\n" } else { b"\n\n" };
-    framed(framing, &[b"id: ", cursor, end].concat())
+pub(crate) fn append_position(out: &mut Vec<u8>, binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) {
+    if binding == Binding::WebSocket {
+        let sub_name: &[u8] = if sub.is_empty() { b"" } else { b",\"sub\":" };
+        let end: &[u8] = if ends_replay { b"\",\"live\":true}" } else { b"\"}" };
+        let parts: [&[u8]; 6] = [b"{\"type\":\"cursor\"", sub_name, sub.as_bytes(), b",\"cursor\":\"", cursor, end];
+        append_message(out, binding, &parts);
+    } else {
+        let end: &[u8] = if ends_replay { b"\n: live\n\n" } else { b"\n\n" };
+        append_message(out, binding, &[b"id: ", cursor, end]);
+    }
 }
 
-/// Encodes a cursor as a named SSE event, for clients that ignore the id of a message without data.
-pub(crate) fn position_event(framing: StreamFraming, cursor: &[u8], ends_replay: bool) -> Vec<u8> {
+/// Appends a cursor as a named SSE event, for clients that ignore the id of a message without data.
+pub(crate) fn append_position_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: &[u8], ends_replay: bool) {
     let end: &[u8] = if ends_replay { b"\",\"live\":true}\n\n" } else { b"\"}\n\n" };
-    framed(framing, &[b"id: ", cursor, b"\nevent: cursor\ndata: {\"cursor\":\"", cursor, end].concat())
+    let parts: [&[u8]; 5] = [b"id: ", cursor, b"\nevent: cursor\ndata: {\"cursor\":\"", cursor, end];
+    append_message(out, Binding::Stream(framing), &parts);
+}
+
+/// Appends the message that consists of `parts`, with the binding's framing.
+fn append_message(out: &mut Vec<u8>, binding: Binding, parts: &[&[u8]]) {
+    let len = parts.iter().map(|part| part.len()).sum();
+    let is_chunked = binding == Binding::Stream(StreamFraming::Chunked);
+    if is_chunked {
+        encode_chunk_head(out, len);
+    } else if binding == Binding::WebSocket {
+        websocket::frame::encode_text_head(out, len);
+    }
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+    if is_chunked {
+        out.extend_from_slice(CHUNK_END);
+    }
 }
 
 /// Encodes a `gap` notice.
 pub(crate) fn gap(binding: Binding, sub: &str, reason: GapReason) -> Vec<u8> {
-    let Binding::Stream(framing) = binding else {
-        let mut frame = subscription_frame("gap", sub);
+    if binding == Binding::WebSocket {
+        let mut frame = ObjectWriter::with_capacity(96);
+        frame.string("type", "gap");
+        if !sub.is_empty() {
+            frame.raw("sub", sub.as_bytes());
+        }
         frame.string("reason", reason.as_str());
-        return text_frame(frame);
-    };
-    framed(framing, format!("event: gap\ndata: {{\"reason\":\"{}\"}}\n\n", reason.as_str()).as_bytes())
+        return framed(binding, &frame.finish());
+    }
+    framed(binding, format!("event: gap\ndata: {{\"reason\":\"{}\"}}\n\n", reason.as_str()).as_bytes())
 }
 
 /// Encodes the SSE notice that `count` events were dropped.
 pub(crate) fn dropped(framing: StreamFraming, count: u64) -> Vec<u8> {
-    framed(framing, format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes())
+    framed(Binding::Stream(framing), format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes())
 }
 
 /// Encodes the last message of an SSE stream, without chunk framing. `reason` must need no escaping.
@@ -78,23 +97,8 @@ pub(crate) fn closing(reason: &str, retry_ms: Option<u64>) -> Vec<u8> {
     .into_bytes()
 }
 
-fn subscription_frame(kind: &str, sub: &str) -> ObjectWriter {
-    let mut frame = ObjectWriter::with_capacity(96);
-    frame.string("type", kind);
-    if !sub.is_empty() {
-        frame.raw("sub", sub.as_bytes());
-    }
-    frame
-}
-
-fn text_frame(frame: ObjectWriter) -> Vec<u8> {
+fn framed(binding: Binding, message: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    websocket::frame::encode_text(&mut out, &frame.finish());
-    out
-}
-
-fn framed(framing: StreamFraming, message: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    framing.encode(&mut out, message);
+    append_message(&mut out, binding, &[message]);
     out
 }

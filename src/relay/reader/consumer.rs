@@ -112,11 +112,13 @@ impl Consumer {
         self.wants_cursor_events
     }
 
-    /// Encodes a cursor on its own for this consumer. See [`cursor::position`] for the arguments.
-    pub(crate) fn cursor_message(&self, sub: &str, text: &[u8], ends_replay: bool) -> Vec<u8> {
+    /// Appends a cursor on its own for this consumer. See [`cursor::append_position`] for the arguments.
+    pub(crate) fn append_cursor(&self, out: &mut Vec<u8>, sub: &str, text: &[u8], ends_replay: bool) {
         match self.binding {
-            Binding::Stream(framing) if self.wants_cursor_events => cursor::position_event(framing, text, ends_replay),
-            binding => cursor::position(binding, sub, text, ends_replay),
+            Binding::Stream(framing) if self.wants_cursor_events => {
+                cursor::append_position_event(out, framing, text, ends_replay);
+            }
+            binding => cursor::append_position(out, binding, sub, text, ends_replay),
         }
     }
 

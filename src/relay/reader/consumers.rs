@@ -98,6 +98,10 @@ pub struct Consumers {
     cursor_subscriptions: usize,
     /// WebSocket classes that need a cursor frame in this iteration, possibly repeated.
     owed_cursors: Vec<ClassId>,
+    /// The connections of those classes' individual subscriptions. Empty between uses.
+    owed_connections: Vec<ConnId>,
+    /// The reused buffer for a live cursor's message.
+    cursor_frame: Vec<u8>,
     /// WebSockets that are not read until their replays have ended.
     paused: BTreeSet<ConnId>,
     is_draining: bool,
@@ -118,6 +122,8 @@ impl Consumers {
             cursor,
             cursor_subscriptions: 0,
             owed_cursors,
+            owed_connections: Vec::new(),
+            cursor_frame: Vec::new(),
             paused: BTreeSet::new(),
             is_draining: false,
         }

@@ -4,10 +4,11 @@
 //! that stands for such events. On SSE each live event carries its cursor. On a WebSocket, one cursor frame follows all
 //! events of an event loop iteration.
 
-use crate::engine::service::{ConnId, Outbox};
+use crate::engine::service::{ConnId, Outbox, Run};
 use crate::limits::Room;
 use crate::protocol::binding::Binding;
 use crate::relay::cursor::{GapReason, LiveCursor};
+use crate::relay::event::Capture;
 use crate::relay::frames::{self, cursor};
 use crate::relay::mail::SubRef;
 use crate::relay::reader::class::{ClassId, ClassMembership};
@@ -52,23 +53,31 @@ impl Consumers {
         let mut owed = std::mem::take(&mut self.owed_cursors);
         owed.sort_unstable();
         owed.dedup();
-        let frame = cursor::position(Binding::WebSocket, "", self.cursor.text(), false);
-        let (mut runs, mut singles) = ([None; frames::CEILINGS], Vec::new());
-        for id in owed {
+        let mut connections = std::mem::take(&mut self.owed_connections);
+        let mut runs = [None; frames::CEILINGS];
+        for id in owed.drain(..) {
             let Some(class) = self.classes.class(id) else { continue };
-            singles.extend(class.individuals().iter().filter_map(|sub| Some(self.subscriptions.get(*sub)?.conn())));
+            let individuals = class.individuals().iter().filter_map(|sub| self.subscriptions.get(*sub));
+            connections.extend(individuals.map(Subscription::conn));
             if !class.members().is_empty() {
-                // In the lane of the class's events, the frame usually joins them in one queue entry.
                 let ceiling = class.key().ceiling;
-                let run = *runs[ceiling as usize]
-                    .get_or_insert_with(|| out.write_run(frames::lane(Binding::WebSocket, ceiling), &frame));
+                let run = *runs[ceiling as usize].get_or_insert_with(|| self.write_cursor_frame(out, ceiling));
                 self.classes.add(id, run, Room::Unreserved, None);
                 self.flush_class_frames(out, id, true);
             }
         }
-        singles.sort_unstable();
-        singles.dedup();
-        singles.into_iter().for_each(|conn| self.send_cursor(out, conn));
+        connections.sort_unstable();
+        connections.dedup();
+        connections.drain(..).for_each(|conn| self.send_cursor(out, conn));
+        (self.owed_cursors, self.owed_connections) = (owed, connections);
+    }
+
+    /// Stores the WebSocket frame with the core's cursor in shared memory.
+    fn write_cursor_frame(&mut self, out: &mut dyn Outbox, ceiling: Capture) -> Run {
+        self.cursor_frame.clear();
+        cursor::append_position(&mut self.cursor_frame, Binding::WebSocket, "", self.cursor.text(), false);
+        // In the lane of a class's events, the frame usually joins them in one queue entry.
+        out.write_run(frames::lane(Binding::WebSocket, ceiling), &self.cursor_frame)
     }
 
     /// Queues the core's cursor for a consumer with a live cursor subscription. The consumer must have no events
@@ -79,21 +88,22 @@ impl Consumers {
         let is_due = subs().any(|(sub, subscription)| subscription.is_live() && self.uses_cursors(sub))
             && !subs().any(|(_, subscription)| subscription.is_catching_up());
         if is_due && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
-            let frame = consumer.cursor_message("", self.cursor.text(), false);
-            consumer.push_cursor(out, &frame);
+            self.cursor_frame.clear();
+            consumer.append_cursor(&mut self.cursor_frame, "", self.cursor.text(), false);
+            consumer.push_cursor(out, &self.cursor_frame);
         }
     }
 
     /// Queues the cursor that a subscription begins with, or one of its replay. `None` stands for the core's cursor.
     pub(crate) fn send_own_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef, text: Option<&[u8]>) {
         let text = text.unwrap_or_else(|| self.cursor.text()).to_vec();
-        self.send_notice(out, sub, |consumer, id| consumer.cursor_message(id, &text, false));
+        self.send_notice(out, sub, |consumer, id| cursor_message(consumer, id, &text, false));
     }
 
     /// Tells a cursor subscription that live events follow.
     pub(crate) fn send_live_marker(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let text = self.cursor.text().to_vec();
-        self.send_notice(out, sub, |consumer, id| consumer.cursor_message(id, &text, true));
+        self.send_notice(out, sub, |consumer, id| cursor_message(consumer, id, &text, true));
     }
 
     pub(crate) fn send_gap(&mut self, out: &mut dyn Outbox, sub: SubRef, reason: GapReason) {
@@ -155,4 +165,10 @@ impl Consumers {
         consumer.count(frames::message::length(&frame));
         consumer.push_page(out, &frame);
     }
+}
+
+fn cursor_message(consumer: &Consumer, sub: &str, text: &[u8], ends_replay: bool) -> Vec<u8> {
+    let mut message = Vec::new();
+    consumer.append_cursor(&mut message, sub, text, ends_replay);
+    message
 }
