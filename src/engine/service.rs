@@ -457,7 +457,7 @@ pub enum HttpFault {
 pub struct Lane(pub u8);
 
 /// The number of output buffers per core.
-pub const LANES: usize = 24;
+pub const LANES: usize = 28;
 
 /// A range of serialized bytes in one of the core's shared memory blocks. A `Run` is valid only during the event loop
 /// iteration that wrote it.

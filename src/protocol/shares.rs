@@ -14,13 +14,13 @@ pub struct Share {
 }
 
 /// The activity relay's share.
-pub const ACTIVITY: Share = Share { group: Group(0), first_lane: 0, lanes: 20 };
+pub const ACTIVITY: Share = Share { group: Group(0), first_lane: 0, lanes: 24 };
 
 /// The session transport's share, with one lane for each SSE framing.
-pub const SESSIONS: Share = Share { group: Group(1), first_lane: 20, lanes: 2 };
+pub const SESSIONS: Share = Share { group: Group(1), first_lane: 24, lanes: 2 };
 
 /// The device relay's share.
-pub const DEVICES: Share = Share { group: Group(2), first_lane: 22, lanes: 2 };
+pub const DEVICES: Share = Share { group: Group(2), first_lane: 26, lanes: 2 };
 
 const TABLE: &[Share] = &[ACTIVITY, SESSIONS, DEVICES];
 

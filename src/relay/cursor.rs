@@ -5,10 +5,14 @@
 //! belong to. A session's entry is that of the core that owned the session when the cursor was made. The cursor can be
 //! resumed with any number of cores, as long as the relay can still compute that owner.
 //!
+//! All owners take their arrival numbers from one sequence, so an event has a higher number than every event that was
+//! buffered before it arrived. A cursor with a single entry is therefore valid with any number of cores, and precedes
+//! the later events of every session. A consumer that watches one owner gets only that owner's entry ([`CursorScope`]).
+//!
 //! The text of a cursor consists of base64url digits:
 //!
 //! ```text
-//! c | cores - 1 (1 digit) | width (1) | timeline (8) | base (11) | each entry minus base (width digits)
+//! c | entries - 1 (1 digit) | width (1) | timeline (8) | base (11) | each entry minus base (width digits)
 //! ```
 //!
 //! In a cluster, the low 16 bits of the base are the tag of the relay that made the cursor ([`CursorTags`]). The base
@@ -24,7 +28,7 @@ use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
 use crate::protocol::owners::Owners;
 
-pub(crate) use live::LiveCursor;
+pub(crate) use live::{CursorScope, LiveCursor};
 
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 const FORMAT: u8 = b'c';
@@ -320,7 +324,7 @@ impl CursorTimeline {
                 self.archived.iter().rfind(|process| process.current_id() == timeline).map(|at| (at.owners, at.end))?
             }
         };
-        if !self.is_shared && owners.cores() != cores {
+        if !self.is_shared && ![1, owners.cores()].contains(&cores) {
             return None;
         }
         let (lowest, highest) = (*cursor.arrivals.iter().min()?, *cursor.arrivals.iter().max()?);
@@ -431,6 +435,13 @@ mod tests {
             assert_eq!(point.after(CoreId(0), name), 10 + u64::from(earlier.owners.owner_of(name).0));
         }
         assert!(later.resolve(&other.beginning()).is_none());
+    }
+
+    #[test]
+    fn a_single_relay_accepts_only_one_entry_or_one_for_each_core() {
+        let timeline = timeline(1, 4);
+        let is_accepted = |entries| timeline.resolve(&timeline.cursor(std::iter::repeat_n(7, entries))).is_some();
+        assert_eq!([1, 2, 4, 5].map(is_accepted), [true, false, true, false]);
     }
 
     #[test]

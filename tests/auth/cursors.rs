@@ -56,6 +56,20 @@ fn another_clients_cursor_and_history_yield_only_granted_events() {
 }
 
 #[test]
+fn a_token_for_one_session_gets_a_short_cursor_that_resumes_with_wider_grants() {
+    let server = Guarded::with(Files::new(), HS256, |options| _ = options.env("AEP_CORES", 16));
+    let token = reading(json!({"session": "mine"}));
+    server.publish(&events("earlier"));
+    let cursor = open(&server, &token, "now", "{}").cursor;
+    assert_eq!(cursor.len(), 24);
+    let mine = events("mine");
+    let all = [mine.clone(), events("theirs")].concat();
+    server.publish(&all);
+    assert_eq!(open(&server, &token, &cursor, "{}").replay(), replayed(&[], &mine));
+    assert_eq!(open(&server, &reading(json!({})), &cursor, "{}").replay(), replayed(&[], &all));
+}
+
+#[test]
 fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
     let server =
         Guarded::with(Files::new(), HS256, |options| _ = options.token("sesame").env("AEP_MAX_BODY", "256KiB"));

@@ -52,6 +52,25 @@ fn a_cursor_resumes_exactly_on_relays_with_other_core_counts() {
 }
 
 #[test]
+fn the_cursor_of_one_session_is_short_and_resumes_exactly_with_any_filter_on_any_relay() {
+    let Some(nats) = Nats::start() else { return };
+    let relays = ["16", "3", "1"].map(|cores| relay(&nats.url(), &[("AEP_CORES", cores)]));
+    let filter = r#"{"session":"mine"}"#;
+    let mut stream = CursorStream::now(&relays[0], filter);
+    relays[1].publish(&of_all(0..2));
+    relays[1].publish(&events("mine", 0..2));
+    stream.events(2);
+    assert!(stream.cursor.len() <= 25, "{}", stream.cursor);
+    let mine = events("mine", 2..4);
+    let all = [of_all(2..4), mine.clone()].concat();
+    relays[0].publish(&all);
+    for relay in &relays {
+        assert_eq!(CursorStream::resume(relay, filter, &stream.cursor).replay(), replayed(&[], &mine));
+        assert_eq!(CursorStream::resume(relay, "{}", &stream.cursor).replay(), replayed(&[], &all));
+    }
+}
+
+#[test]
 fn stalled_consumers_catch_up_with_the_events_and_commands_of_another_relay() {
     let Some(nats) = Nats::start() else { return };
     let start = |cores| relay(&nats.url(), &[("AEP_CORES", cores), ("AEP_MAX_BODY", "256KiB")]);

@@ -3,6 +3,7 @@
 mod capacity;
 pub mod client;
 mod commands;
+mod one_session;
 mod progress;
 
 use std::fs;

@@ -1,6 +1,8 @@
 //! The `cursor` fuzz target. The first line is a cursor. Each later pair of bytes advances one of its entries.
 
-use super::{ArchivedProcess, CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StreamCursor, split_tag};
+use super::{
+    ArchivedProcess, CursorScope, CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StreamCursor, split_tag,
+};
 use crate::engine::service::CoreId;
 use crate::protocol::owners::Owners;
 
@@ -55,7 +57,9 @@ fn check_advance(cursor: &StreamCursor, timeline: &CursorTimeline, steps: &[u8])
         live.advance(CoreId(owner as u16), entries[owner]);
         let lowest = entries.iter().copied().min().unwrap_or(0);
         is_exact &= entries.iter().all(|entry| entry - lowest < SPREAD_MAX);
-        let sent = StreamCursor::parse(live.text()).expect("a live cursor is valid").arrivals;
+        let mut sent = |scope| StreamCursor::parse(live.text(scope)).expect("a live cursor is valid").arrivals;
+        assert_eq!(*sent(CursorScope::Owner(CoreId(owner as u16))), [entries[owner]]);
+        let sent = sent(CursorScope::AllOwners);
         assert!(sent.iter().zip(&entries).all(|(sent, entry)| sent <= entry), "the cursor skips events");
         assert!(!is_exact || sent == entries, "the cursor repeats events");
     }

@@ -2,6 +2,55 @@
 
 use super::{CursorTimeline, HEAD_DIGITS, SPREAD_MAX, StreamCursor, TAG_SHIFT, encode, split_tag, write_number};
 use crate::engine::service::CoreId;
+use crate::protocol::owners::CoreMask;
+
+/// The owners whose entries a consumer's cursor has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum CursorScope {
+    AllOwners,
+    /// The only owner whose events the consumer can receive.
+    Owner(CoreId),
+}
+
+impl CursorScope {
+    /// Returns the scope for a consumer that watches these owners, out of `cores`.
+    pub(crate) fn of(watched: CoreMask, cores: usize) -> Self {
+        match watched.iter().next() {
+            // With one core, both scopes have the same entry. Using only one lets all consumers share their frames.
+            Some(owner) if watched.len() == 1 && cores > 1 => Self::Owner(owner),
+            _ => Self::AllOwners,
+        }
+    }
+}
+
+/// A cursor's text, whose entries can be replaced in place.
+#[derive(Debug, Default)]
+struct CursorText {
+    /// Empty if the cursor must be encoded again.
+    digits: Vec<u8>,
+    base: u64,
+    width: usize,
+}
+
+impl CursorText {
+    /// Replaces the entry at `index`. Discards the text if the new entry does not fit.
+    fn set(&mut self, index: usize, entry: u64) {
+        let above = entry.checked_sub(self.base).filter(|above| above >> (6 * self.width) == 0);
+        let start = HEAD_DIGITS + index * self.width;
+        match above.zip(self.digits.get_mut(start..start + self.width)) {
+            Some((above, digits)) => write_number(digits, above),
+            None => self.digits.clear(),
+        }
+    }
+
+    /// Returns the text. If it was discarded, encodes `entries` first.
+    fn get_or_encode(&mut self, timeline: u64, entries: impl ExactSizeIterator<Item = u64> + Clone) -> &[u8] {
+        if self.digits.is_empty() {
+            (self.base, self.width) = encode(&mut self.digits, timeline, entries);
+        }
+        &self.digits
+    }
+}
 
 /// The cursor of all live consumers on one core, or of one replay. Its text is updated in place, because it changes
 /// with every event.
@@ -11,16 +60,21 @@ pub struct LiveCursor {
     offset: u64,
     /// For each owner, the arrival number up to which this core has delivered its events.
     arrivals: Box<[u64]>,
-    /// A bit for each owner whose entry in `text` is out of date.
-    stale: u64,
-    text: Vec<u8>,
-    base: u64,
-    width: usize,
+    /// The owners whose entries in `all_owners` are out of date.
+    stale: CoreMask,
+    all_owners: CursorText,
+    /// The text for the [`CursorScope::Owner`] that was last asked for.
+    one_owner: CursorText,
 }
 
 impl LiveCursor {
     pub(crate) fn new(cores: usize) -> Self {
-        Self { timeline: 0, offset: 0, arrivals: vec![0; cores].into(), stale: 0, text: Vec::new(), base: 0, width: 0 }
+        Self::at(0, 0, vec![0; cores].into())
+    }
+
+    fn at(timeline: u64, offset: u64, arrivals: Box<[u64]>) -> Self {
+        let (all_owners, one_owner) = Default::default();
+        Self { timeline, offset, arrivals, stale: CoreMask::NONE, all_owners, one_owner }
     }
 
     /// Sets the timeline that the text refers to.
@@ -31,7 +85,8 @@ impl LiveCursor {
 
     /// Makes the next text as short as possible.
     pub(crate) fn compact(&mut self) {
-        self.text.clear();
+        self.all_owners.digits.clear();
+        self.one_owner.digits.clear();
     }
 
     /// Records that the events of `owner` have been delivered up to `arrival`.
@@ -39,7 +94,7 @@ impl LiveCursor {
     pub(crate) fn advance(&mut self, owner: CoreId, arrival: u64) {
         if let Some(entry) = self.arrivals.get_mut(usize::from(owner.0)) {
             *entry = arrival.max(*entry);
-            self.stale |= 1 << owner.0;
+            self.stale.insert(owner);
         }
     }
 
@@ -50,13 +105,13 @@ impl LiveCursor {
 
     /// Returns the cursor of this timeline that precedes all events.
     pub(crate) fn beginning(&self) -> StreamCursor {
-        StreamCursor { timeline: self.timeline, arrivals: vec![0; self.arrivals.len()].into() }
+        StreamCursor { timeline: self.timeline, arrivals: [0].into() }
     }
 
     /// Returns a copy in which `entry` replaces the arrival numbers of some owners.
     pub(crate) fn with_entries(&self, entry: impl Fn(CoreId) -> Option<u64>) -> Self {
         let arrivals = (0..).map(CoreId).zip(&self.arrivals).map(|(owner, own)| entry(owner).unwrap_or(*own));
-        Self { arrivals: arrivals.collect(), text: Vec::new(), ..*self }
+        Self::at(self.timeline, self.offset, arrivals.collect())
     }
 
     /// Returns whether this cursor's text stays exact while any of its entries advances up to that of `newest`.
@@ -78,23 +133,23 @@ impl LiveCursor {
         self.arrivals.iter().fold(0, |sum, arrival| sum.wrapping_add(*arrival))
     }
 
-    pub(crate) fn text(&mut self) -> &[u8] {
-        while self.stale != 0 && !self.text.is_empty() {
-            let owner = self.stale.trailing_zeros() as usize;
-            self.stale &= self.stale - 1;
-            let above = self.arrivals[owner].saturating_sub(self.offset).saturating_sub(self.base);
-            if above >> (6 * self.width) == 0 {
-                write_number(&mut self.text[HEAD_DIGITS + owner * self.width..][..self.width], above);
-            } else {
-                self.text.clear();
+    /// Returns the cursor as it is sent to the consumers of a scope.
+    pub(crate) fn text(&mut self, scope: CursorScope) -> &[u8] {
+        let entry = |arrival: &u64| arrival.saturating_sub(self.offset);
+        match scope {
+            CursorScope::AllOwners => {
+                while let Some(owner) = self.stale.pop() {
+                    let index = usize::from(owner.0);
+                    self.all_owners.set(index, entry(&self.arrivals[index]));
+                }
+                self.all_owners.get_or_encode(self.timeline, self.arrivals.iter().map(entry))
+            }
+            CursorScope::Owner(owner) => {
+                let entry = entry(&self.arrival(owner));
+                self.one_owner.set(0, entry);
+                self.one_owner.get_or_encode(self.timeline, std::iter::once(entry))
             }
         }
-        if self.text.is_empty() {
-            let entries = self.arrivals.iter().map(|at| at.saturating_sub(self.offset));
-            (self.base, self.width) = encode(&mut self.text, self.timeline, entries);
-            self.stale = 0;
-        }
-        &self.text
     }
 }
 
@@ -103,10 +158,35 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::limits::CORES_MAX;
     use crate::relay::cursor::tests::timeline;
     use crate::relay::cursor::{CursorTags, TAG_MIN};
 
     proptest! {
+        #[test]
+        fn the_text_for_one_owner_has_a_fixed_size_and_resumes_every_session_at_its_entry(
+            cores in 2..=CORES_MAX,
+            tag in prop::option::of(TAG_MIN..),
+            steps in prop::collection::vec((any::<u16>(), 0..50_u32, any::<u16>()), 1..60),
+        ) {
+            let tags = tag.map(|own| CursorTags { own, valid: vec![(own, u64::MAX)], unseen: 0 });
+            let timeline = tags.into_iter().fold(timeline(9, cores), CursorTimeline::with_tags);
+            let mut live = LiveCursor::new(cores);
+            live.follow(&timeline);
+            // A stream's first event is above every tag.
+            (0..).take(cores).for_each(|owner| live.advance(CoreId(owner), 1 << 16));
+            for (advanced, bits, watched) in steps {
+                let [advanced, watched] = [advanced, watched].map(|core| CoreId(core % cores as u16));
+                live.advance(advanced, live.arrival(advanced) + (1 << bits));
+                let text = live.text(CursorScope::of(CoreMask::of(watched), cores));
+                prop_assert!(text.len() == 24 || (tag.is_some() && text.len() == 25));
+                let parsed = StreamCursor::parse(text).unwrap();
+                prop_assert!(tag.is_none_or(|tag| split_tag(parsed.timeline).1 == tag));
+                let point = timeline.resolve(&parsed).unwrap();
+                prop_assert_eq!(point.after(advanced, "any session"), live.arrival(watched));
+            }
+        }
+
         #[test]
         fn the_live_text_equals_the_arrivals_after_any_updates(
             steps in prop::collection::vec((0..3_u16, 0..36_u32), 1..60),
@@ -116,7 +196,7 @@ mod tests {
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;
                 live.advance(CoreId(owner), arrivals[usize::from(owner)]);
-                let parsed = StreamCursor::parse(live.text()).unwrap();
+                let parsed = StreamCursor::parse(live.text(CursorScope::AllOwners)).unwrap();
                 prop_assert_eq!((split_tag(parsed.timeline).0, &*parsed.arrivals), (timeline.id(), &arrivals[..]));
             }
         }
@@ -133,9 +213,9 @@ mod tests {
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;
                 live.advance(CoreId(owner), arrivals[usize::from(owner)]);
-                let parsed = StreamCursor::parse(live.text()).unwrap();
+                let parsed = StreamCursor::parse(live.text(CursorScope::AllOwners)).unwrap();
                 prop_assert_eq!((split_tag(parsed.timeline), &*parsed.arrivals), ((9, own), &arrivals[..]));
-                prop_assert!(live.text().len() <= 36);
+                prop_assert!(live.text(CursorScope::AllOwners).len() <= 36);
             }
         }
     }

@@ -14,12 +14,16 @@ use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::sse::EventId;
 
 use super::capture::{self, Lowering};
+use super::cursor::CursorScope;
 use super::event::{Capture, Event, Position, Scope, Severity};
 
 pub(crate) const CEILINGS: usize = 4;
 /// The number of SSE bindings, which have extra lanes for cursor subscriptions.
 const STREAM_BINDINGS: usize = 2;
-const _: () = assert!((BINDINGS + STREAM_BINDINGS) * CEILINGS == ACTIVITY.lanes());
+/// The row of lanes for SSE frames whose cursor has one owner's entry. In the other rows, these frames would split the
+/// runs of the consumers that watch all owners.
+const ONE_OWNER_ROW: usize = BINDINGS + STREAM_BINDINGS;
+const _: () = assert!((ONE_OWNER_ROW + 1) * CEILINGS == ACTIVITY.lanes());
 
 /// Returns the lane for frames of one binding and ceiling. Frames that follow each other in a lane are queued as one.
 pub(crate) fn lane(binding: Binding, ceiling: Capture) -> Lane {
@@ -64,8 +68,8 @@ pub struct Frames {
     /// The event that `prepare` is lowering.
     prepared: Option<Arrived>,
     runs: [[Option<Run>; CEILINGS]; BINDINGS],
-    /// The event's frames for SSE cursor subscriptions, by lane and by whether they carry a cursor.
-    cursor_runs: Vec<((Lane, bool), Run)>,
+    /// The event's frames for SSE cursor subscriptions, by lane, by framing and by whether they carry a cursor.
+    cursor_runs: Vec<((Lane, StreamFraming, bool), Run)>,
 }
 
 impl Frames {
@@ -119,17 +123,24 @@ impl Frames {
         run
     }
 
-    /// Returns the event's shared frame for SSE cursor subscriptions. `cursor` is `None` for those that still replay.
+    /// Returns the event's shared frame for SSE cursor subscriptions of a scope. `cursor` is `None` for those that
+    /// still replay.
     pub(crate) fn cursor_run(
         &mut self,
         out: &mut dyn Outbox,
         event: &Event<'_>,
         framing: StreamFraming,
         ceiling: Capture,
+        scope: CursorScope,
         cursor: Option<&[u8]>,
     ) -> Run {
-        let lane = ACTIVITY.lane((BINDINGS + Binding::Stream(framing).index()) * CEILINGS + ceiling as usize);
-        let key = (lane, cursor.is_some());
+        let row = match scope {
+            CursorScope::AllOwners => BINDINGS + Binding::Stream(framing).index(),
+            // An event has one owner, so all scopes of a single owner that receive it are the same.
+            CursorScope::Owner(_) => ONE_OWNER_ROW,
+        };
+        let lane = ACTIVITY.lane(row * CEILINGS + ceiling as usize);
+        let key = (lane, framing, cursor.is_some());
         if let Some((_, run)) = self.cursor_runs.iter().find(|(known, _)| *known == key) {
             return *run;
         }

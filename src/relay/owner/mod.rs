@@ -334,7 +334,7 @@ impl Owner {
         sent.push_back((from, RelayMail::Registered { sub, arrival }));
     }
 
-    /// Raises the arrival number to the process's event count, or to the position in the NATS stream or the stored
+    /// Raises the arrival number to the process's latest tick, or to the position in the NATS stream or the stored
     /// history, before a cursor is made. This keeps a cursor's entries close together, so that the lowest is a useful
     /// bound for all sessions after a restart.
     fn raise_arrival(&mut self) {
@@ -357,6 +357,9 @@ impl Owner {
     fn begin(&mut self, from: CoreId, batch: Box<OwnedBatch>) {
         if let Some(archive) = &mut self.archive {
             archive.on_begin();
+        } else if self.cluster.is_none() {
+            // All owners number their events from one sequence, as an archive does (`relay/cursor.rs`).
+            self.arrival = self.arrival.max(self.shared.take_ticks(batch.batch.len()));
         }
         self.arrival = self.arrival.max(batch.arrival);
         self.current = Some(BatchInProgress {

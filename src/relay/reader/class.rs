@@ -20,6 +20,7 @@ use crate::limits::Room;
 use crate::protocol::binding::Binding;
 use crate::protocol::run_group::{GroupMember, RunGroup, Settled};
 
+use crate::relay::cursor::CursorScope;
 use crate::relay::event::{Capture, Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
@@ -33,7 +34,8 @@ pub struct ClassKey {
     /// The highest capture level to deliver.
     pub ceiling: Capture,
     pub binding: Binding,
-    pub cursors: bool,
+    /// The scope that follows from the filter, or `None` for a class without cursors.
+    pub(crate) cursors: Option<CursorScope>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -331,7 +333,7 @@ mod tests {
 
     fn key(filter: &str) -> ClassKey {
         let filter = Arc::new(Filter::parse(filter.as_bytes(), 100).unwrap());
-        ClassKey { filter, ceiling: Capture::Full, binding: Binding::WebSocket, cursors: false }
+        ClassKey { filter, ceiling: Capture::Full, binding: Binding::WebSocket, cursors: None }
     }
 
     #[test]

@@ -28,7 +28,7 @@ use crate::protocol::principal::TokenLapse;
 use crate::protocol::run_group::{FullMember, RunPiece};
 use crate::wire::websocket::close::CloseCode;
 
-use crate::relay::cursor::LiveCursor;
+use crate::relay::cursor::{CursorScope, LiveCursor};
 use crate::relay::event::{Capture, Position};
 use crate::relay::filter::Filter;
 use crate::relay::frames::{cursor, message};
@@ -167,8 +167,8 @@ impl Consumers {
         let binding = self.subscriptions.consumer(conn)?.binding();
         let cores = self.shared.owners.cores();
         let weight = self.weigh(conn, &spec);
-        let cursors = spec.uses_cursors();
-        if cursors {
+        let cursors = spec.uses_cursors().then(|| CursorScope::of(watched, cores));
+        if cursors.is_some() {
             self.subscriptions.consumer_mut(conn)?.use_cursors(spec.cursor_events);
             self.cursor_subscriptions += 1;
         }

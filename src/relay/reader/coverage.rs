@@ -74,7 +74,8 @@ impl Coverage {
         // An event that would have been delivered live is due at the highest ceiling of the matching subscriptions.
         let was_live = subscriptions.get(except).filter(|own| own.delivered_until(owner).is_some());
         let ceiling_min = was_live.and_then(|own| consumers.classes().class(own.class())).map(|own| own.key().ceiling);
-        let is_reliable = |key: &ClassKey| (key.cursors || !needs_cursors) && Some(key.ceiling) >= ceiling_min;
+        let is_reliable =
+            |key: &ClassKey| (key.cursors.is_some() || !needs_cursors) && Some(key.ceiling) >= ceiling_min;
         let mut groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>> = HashMap::new();
         for &sub in subscriptions.of(conn).iter().filter(|sub| **sub != except) {
             let Some(other) = subscriptions.get(sub) else { continue };

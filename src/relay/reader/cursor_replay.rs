@@ -18,7 +18,9 @@ use crate::base::footprint;
 use crate::engine::service::CoreId;
 use crate::protocol::owners::{CoreMask, CoreNumbers, Owners};
 use crate::protocol::paging::Paging;
-use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX, UncheckedTag};
+use crate::relay::cursor::{
+    CursorScope, CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX, UncheckedTag,
+};
 use crate::relay::filter::Filter;
 use crate::relay::mail::progress::{ArrivalRound, GapNotices, JointRange, ReadProgress, ReplayPhase};
 
@@ -163,12 +165,18 @@ impl CursorReplay {
 
     /// Starts the first replay, once the owners have registered the subscription at `snapshots`. Sets the owners to
     /// read, and returns the stream's first cursor.
-    pub(super) fn open(&mut self, snapshots: &CoreNumbers, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
+    pub(super) fn open(
+        &mut self,
+        snapshots: &CoreNumbers,
+        unread: &mut CoreMask,
+        core: &LiveCursor,
+        scope: CursorScope,
+    ) -> Option<String> {
         let Opening { start, point, uneven, up_to_date, .. } = self.opening.as_ref()?;
         let text = match start {
             CursorStart::Now => {
                 self.progress.clone_from(snapshots);
-                return Some(self.last_cursor(core));
+                return Some(self.last_cursor(core, scope));
             }
             CursorStart::Start => core.beginning().text(),
             CursorStart::After(cursor) => {
@@ -292,9 +300,9 @@ impl CursorReplay {
     }
 
     /// Returns the cursor of a stream with `live=0` that has no owner left to read.
-    pub(super) fn last_cursor(&self, core: &LiveCursor) -> String {
+    pub(super) fn last_cursor(&self, core: &LiveCursor, scope: CursorScope) -> String {
         let mut cursor = core.with_entries(|owner| self.progress.get(owner));
-        String::from_utf8_lossy(cursor.text()).into_owned()
+        String::from_utf8_lossy(cursor.text(scope)).into_owned()
     }
 
     pub(super) fn uncovered_bytes(&self) -> usize {

@@ -15,6 +15,7 @@ use crate::protocol::binding::Binding;
 use crate::protocol::inflow::TurnBudget;
 use crate::protocol::run_group::GroupMember;
 
+use crate::relay::cursor::CursorScope;
 use crate::relay::event::{Capture, Event, Position};
 use crate::relay::frames::{Arrived, Frames};
 use crate::relay::mail::page::SessionNote;
@@ -30,8 +31,8 @@ struct IndividualMatch {
     ceiling: Capture,
     /// Whether the subscription has pending gap checks, one of which this event may resolve.
     has_gap_checks: bool,
-    /// For a cursor subscription, whether it is live. Only then may its events carry a cursor.
-    cursors: Option<bool>,
+    /// For a cursor subscription, its scope and whether it is live. Only then may its events carry a cursor.
+    cursors: Option<(CursorScope, bool)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,7 +130,7 @@ impl LiveDelivery {
             };
             let conn = subscription.conn();
             if due && Some(conn) != except {
-                let cursors = cursors.then(|| subscription.is_live());
+                let cursors = cursors.map(|scope| (scope, subscription.is_live()));
                 self.hits.push(IndividualMatch {
                     conn,
                     sub,
@@ -139,7 +140,7 @@ impl LiveDelivery {
                 });
             }
         }
-        if cursors && binding == Binding::WebSocket {
+        if cursors.is_some() && binding == Binding::WebSocket {
             consumers.owe_cursor(id);
         }
         let Some(class) = consumers.classes().class(id) else { return 0 };
@@ -155,13 +156,13 @@ impl LiveDelivery {
             }
         }
         let at = if class.log().is_some() { logged_position(consumers, event) } else { None };
-        let run = match binding {
-            Binding::Stream(framing) if cursors => {
-                frames.cursor_run(out, event, framing, ceiling, Some(consumers.cursor_mut().text()))
+        let run = match (binding, cursors) {
+            (Binding::Stream(framing), Some(scope)) => {
+                frames.cursor_run(out, event, framing, ceiling, scope, Some(consumers.cursor_mut().text(scope)))
             }
             _ => frames.run(out, event, binding, ceiling),
         };
-        if cursors {
+        if cursors.is_some() {
             let origin = origin(event, arrived);
             // Events that can be replayed leave the queue's reserve to replies and commands.
             consumers.add_with_origin(
@@ -204,9 +205,9 @@ impl LiveDelivery {
                 consumers.resolve_gap_check(out, hit.sub, event.session(), event.position(), note);
             }
             let run = match (binding, first.cursors) {
-                (Binding::Stream(framing), Some(is_live)) => {
-                    let cursor = is_live.then(|| consumers.cursor_mut().text());
-                    frames.cursor_run(out, event, framing, first.ceiling, cursor)
+                (Binding::Stream(framing), Some((scope, is_live))) => {
+                    let cursor = is_live.then(|| consumers.cursor_mut().text(scope));
+                    frames.cursor_run(out, event, framing, first.ceiling, scope, cursor)
                 }
                 _ => frames.run(out, event, binding, first.ceiling),
             };
@@ -276,7 +277,7 @@ fn deliver_except(
     let run = frames.run(out, event, binding, ceiling);
     for GroupMember { conn, key } in members {
         // Commands have no position, so they can bypass the class's log and offset.
-        let is_queued = match origin.filter(|_| cursors) {
+        let is_queued = match origin.filter(|_| cursors.is_some()) {
             Some(arrived) => {
                 consumers.deliver_or_postpone(out, conn, (run, room_for(event)), arrived, std::iter::once(key), None)
             }

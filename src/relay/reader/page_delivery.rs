@@ -11,7 +11,7 @@ use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::owners::Owners;
-use crate::relay::cursor::{GapReason, LiveCursor};
+use crate::relay::cursor::{CursorScope, GapReason, LiveCursor};
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::{Frames, append_frame, cursor, message};
@@ -48,6 +48,7 @@ pub(super) struct PageDelivery<'a> {
     cursors: bool,
     /// The consumer's cursor, if this page can advance it.
     cursor: Option<LiveCursor>,
+    cursor_scope: CursorScope,
     /// The arrival number up to which the items so far cover the owner's events, or 0.
     covered: u64,
     /// Bytes of events queued since the last cursor.
@@ -89,7 +90,8 @@ impl<'a> PageDelivery<'a> {
         let conn = subscription.conn();
         let (class, (cursor, uncovered_bytes)) = (subscription.class(), subscription.replay_cursor(consumers.cursor()));
         let key = consumers.classes().class(class)?.key();
-        let (ceiling, cursors, grants) = (key.ceiling, key.cursors, key.filter.grants().cloned());
+        let (ceiling, cursors, grants) = (key.ceiling, key.cursors.is_some(), key.filter.grants().cloned());
+        let cursor_scope = consumers.cursor_scope(conn);
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
         let (binding, alone) = (consumer.binding(), consumer.subs().len() == 1);
         if consumer.has_unreported_drops() {
@@ -113,6 +115,7 @@ impl<'a> PageDelivery<'a> {
             ceiling,
             cursors,
             cursor,
+            cursor_scope,
             covered: 0,
             uncovered_bytes,
             grants,
@@ -185,7 +188,7 @@ impl<'a> PageDelivery<'a> {
         self.push();
         let Some(cursor) = &mut self.cursor else { return };
         advance(cursor, &self.scope, arrival);
-        self.consumers.send_own_cursor(self.out, self.sub, Some(cursor.text()));
+        self.consumers.send_own_cursor(self.out, self.sub, cursor.text(self.cursor_scope));
         self.uncovered_bytes = 0;
     }
 
@@ -256,7 +259,7 @@ impl<'a> PageDelivery<'a> {
     fn append_cursor_event(&mut self, framing: StreamFraming, arrival: Option<u64>, data: &[u8]) {
         let id = self.cursor.as_mut().zip(arrival).map(|(cursor, arrival)| {
             advance(cursor, &self.scope, arrival);
-            cursor.text()
+            cursor.text(self.cursor_scope)
         });
         cursor::append_event(self.pending, framing, id, data);
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::protocol::owners::CoreMask;
-use crate::relay::cursor::CursorTimeline;
+use crate::relay::cursor::{CursorScope, CursorTimeline};
 use crate::relay::mail::{CursorRegistration, OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::reader::Reader;
 use crate::relay::reader::consumers::SubscriptionSpec;
@@ -25,7 +25,8 @@ use crate::relay::shared::owner_status::OwnerProgress;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequiredOwners {
     None,
-    /// The watched owners, because events that precede the subscription may still be on their way to them.
+    /// The watched owners. Events that precede the subscription may still be on their way to them. Or the cursor will
+    /// have only one owner's entry, which that owner must raise above the earlier events of all sessions.
     Watched,
     /// All owners, so that each raises its entry of the cursor and the confirmation follows all earlier events.
     All,
@@ -52,6 +53,10 @@ impl Reader {
             // From now on, the heartbeats keep all entries of this core's cursor recent.
             if self.heartbeat.start(out.now(), &self.shared) {
                 required = RequiredOwners::All;
+            } else if required == RequiredOwners::None
+                && CursorScope::of(watched, owners.cores()) != CursorScope::AllOwners
+            {
+                required = RequiredOwners::Watched;
             }
         }
         let all = CoreMask::all(owners.cores());

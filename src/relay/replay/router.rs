@@ -116,7 +116,8 @@ impl PageRouter<'_> {
     pub(crate) fn check_cursor(self, filter: &Filter, point: &ResumePoint) -> Option<PageItem> {
         let (directory, owners) = (self.directory, &self.shared.owners);
         let (lowest, highest) = point.range(self.owner);
-        if highest > self.newest {
+        // A cursor's only entry can be another owner's, and ahead of a batch that this owner is still storing.
+        if highest > self.newest && owners.every_core().all(|owner| highest > self.shared.status(owner).arrival()) {
             return Some(PageItem::Gap(GapReason::UnknownCursor));
         }
         if directory.newest_arrival() <= lowest {

@@ -89,6 +89,10 @@ impl OwnerStatus {
         self.arrival.store(arrival, Ordering::Release);
     }
 
+    pub(crate) fn arrival(&self) -> u64 {
+        self.arrival.load(Ordering::Acquire)
+    }
+
     /// Returns the owner's progress as `reader` may use it, which has delivered this owner's events up to `delivered`.
     /// Returns `None` if more events are on their way to `reader`.
     pub(crate) fn progress_for(&self, reader: CoreId, delivered: u64) -> Option<OwnerProgress> {

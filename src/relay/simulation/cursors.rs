@@ -28,7 +28,10 @@ use crate::wire::websocket::frame::frame_len;
 
 const SEEDS: u64 = 160;
 const SESSIONS: usize = 8;
-const FILTERS: [&str; 4] = ["{}", r#"{"session":["s0","s1"]}"#, r#"{"agent":"a0"}"#, r#"{"type":"tool.*"}"#];
+const FILTERS: [&str; 5] =
+    ["{}", r#"{"session":["s0","s1"]}"#, r#"{"agent":"a0"}"#, r#"{"type":"tool.*"}"#, r#"{"session":"s0"}"#];
+/// The index of the filter that names one session.
+const ONE_SESSION: usize = 4;
 
 /// A published event. Its index in the list of all events is its id and its `seq`.
 struct Published {
@@ -41,7 +44,7 @@ struct Published {
 
 impl Published {
     fn matches(&self, filter: usize) -> bool {
-        [true, self.session < 2, self.agent == 0, self.is_tool][filter]
+        [true, self.session < 2, self.agent == 0, self.is_tool, self.session == 0][filter]
     }
 }
 
@@ -50,6 +53,8 @@ struct Watcher {
     filter: usize,
     is_socket: bool,
     cursor: String,
+    /// How many events had been published when the cursor was first received.
+    published_before_cursor: usize,
     at: Option<SimConn>,
     unparsed: Vec<u8>,
     is_live: bool,
@@ -95,7 +100,10 @@ impl Watcher {
 
     fn on_cursor(&mut self, cursor: &str, published: &[Published]) {
         self.owed_from.get_or_insert(if self.is_owed_all { 0 } else { published.len() });
-        self.cursor = cursor.to_owned();
+        assert!(self.filter != ONE_SESSION || cursor.len() == 24, "{cursor} has more than one entry");
+        if self.cursor != cursor {
+            (self.cursor, self.published_before_cursor) = (cursor.to_owned(), published.len());
+        }
         self.uncovered.clear();
         if self.is_live {
             self.repeatable.clear();
@@ -278,6 +286,15 @@ impl CursorWorld {
         watcher.on_cut();
     }
 
+    /// Makes a watcher of one session reconnect without a filter. It is owed all events that follow its cursor.
+    fn widen(&mut self, index: usize) {
+        if self.watchers[index].filter == ONE_SESSION && self.watchers[index].owed_from.is_some() {
+            self.cut(index);
+            let watcher = &mut self.watchers[index];
+            (watcher.filter, watcher.owed_from) = (0, Some(watcher.published_before_cursor));
+        }
+    }
+
     /// Passes received bytes and responses to the clients.
     fn receive(&mut self) {
         for index in 0..self.watchers.len() {
@@ -407,6 +424,7 @@ impl CursorWorld {
                     socket.window = self.random.pick(&[0, 100, 700, usize::MAX]);
                 }
             }
+            210..=215 => self.widen(watcher),
             _ => {
                 let core = self.random.index(self.machine.cores.len());
                 self.machine.cores[core].out.admits = Admits::Everything;

@@ -7,11 +7,11 @@
 use crate::engine::service::{ConnId, Outbox, Run};
 use crate::limits::Room;
 use crate::protocol::binding::Binding;
-use crate::relay::cursor::{GapReason, LiveCursor};
+use crate::relay::cursor::{CursorScope, GapReason, LiveCursor};
 use crate::relay::event::Capture;
 use crate::relay::frames::{self, cursor};
 use crate::relay::mail::SubRef;
-use crate::relay::reader::class::{ClassId, ClassMembership};
+use crate::relay::reader::class::{ClassId, ClassKey, ClassMembership};
 use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::subscription::{Replay, Subscription};
@@ -30,8 +30,20 @@ impl Consumers {
     }
 
     pub(crate) fn uses_cursors(&self, sub: SubRef) -> bool {
-        let class = self.subscriptions.get(sub).and_then(|subscription| self.classes.class(subscription.class()));
-        class.is_some_and(|class| class.key().cursors)
+        self.class_scope(sub).is_some()
+    }
+
+    fn class_scope(&self, sub: SubRef) -> Option<CursorScope> {
+        self.classes.class(self.subscriptions.get(sub)?.class())?.key().cursors
+    }
+
+    /// Returns the scope of a connection's cursors. A client may apply a cursor to any of its subscriptions, so with
+    /// several of them it gets every owner's entry.
+    pub(crate) fn cursor_scope(&self, conn: ConnId) -> CursorScope {
+        match self.subscriptions.of(conn) {
+            [only] => self.class_scope(*only).unwrap_or(CursorScope::AllOwners),
+            _ => CursorScope::AllOwners,
+        }
     }
 
     /// Returns how many bytes a consumer's class has sent to its members, or `None` if the consumer is not a member.
@@ -54,14 +66,19 @@ impl Consumers {
         owed.sort_unstable();
         owed.dedup();
         let mut connections = std::mem::take(&mut self.owed_connections);
-        let mut runs = [None; frames::CEILINGS];
+        let mut runs_for_all_owners = [None; frames::CEILINGS];
         for id in owed.drain(..) {
             let Some(class) = self.classes.class(id) else { continue };
             let individuals = class.individuals().iter().filter_map(|sub| self.subscriptions.get(*sub));
             connections.extend(individuals.map(Subscription::conn));
-            if !class.members().is_empty() {
-                let ceiling = class.key().ceiling;
-                let run = *runs[ceiling as usize].get_or_insert_with(|| self.write_cursor_frame(out, ceiling));
+            if let ClassKey { ceiling, cursors: Some(scope), .. } = *class.key()
+                && !class.members().is_empty()
+            {
+                let mut write = || self.write_cursor_frame(out, ceiling, scope);
+                let run = match scope {
+                    CursorScope::AllOwners => *runs_for_all_owners[ceiling as usize].get_or_insert_with(write),
+                    CursorScope::Owner(_) => write(),
+                };
                 self.classes.add(id, run, Room::Unreserved, None);
                 self.flush_class_frames(out, id, true);
             }
@@ -73,9 +90,9 @@ impl Consumers {
     }
 
     /// Stores the WebSocket frame with the core's cursor in shared memory.
-    fn write_cursor_frame(&mut self, out: &mut dyn Outbox, ceiling: Capture) -> Run {
+    fn write_cursor_frame(&mut self, out: &mut dyn Outbox, ceiling: Capture, scope: CursorScope) -> Run {
         self.cursor_frame.clear();
-        cursor::append_position(&mut self.cursor_frame, Binding::WebSocket, "", self.cursor.text(), false);
+        cursor::append_position(&mut self.cursor_frame, Binding::WebSocket, "", self.cursor.text(scope), false);
         // In the lane of a class's events, the frame usually joins them in one queue entry.
         out.write_run(frames::lane(Binding::WebSocket, ceiling), &self.cursor_frame)
     }
@@ -87,22 +104,22 @@ impl Consumers {
         // The client applies this cursor to every subscription whose first replay has ended.
         let is_due = subs().any(|(sub, subscription)| subscription.is_live() && self.uses_cursors(sub))
             && !subs().any(|(_, subscription)| subscription.is_catching_up());
+        let scope = self.cursor_scope(conn);
         if is_due && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
             self.cursor_frame.clear();
-            consumer.append_cursor(&mut self.cursor_frame, "", self.cursor.text(), false);
+            consumer.append_cursor(&mut self.cursor_frame, "", self.cursor.text(scope), false);
             consumer.push_cursor(out, &self.cursor_frame);
         }
     }
 
-    /// Queues the cursor that a subscription begins with, or one of its replay. `None` stands for the core's cursor.
-    pub(crate) fn send_own_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef, text: Option<&[u8]>) {
-        let text = text.unwrap_or_else(|| self.cursor.text()).to_vec();
-        self.send_notice(out, sub, |consumer, id| cursor_message(consumer, id, &text, false));
+    /// Queues the cursor that a subscription begins with, or one of its replay.
+    pub(crate) fn send_own_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef, text: &[u8]) {
+        self.send_notice(out, sub, |consumer, id| cursor_message(consumer, id, text, false));
     }
 
     /// Tells a cursor subscription that live events follow.
-    pub(crate) fn send_live_marker(&mut self, out: &mut dyn Outbox, sub: SubRef) {
-        let text = self.cursor.text().to_vec();
+    fn send_live_marker(&mut self, out: &mut dyn Outbox, sub: SubRef, scope: CursorScope) {
+        let text = self.cursor.text(scope).to_vec();
         self.send_notice(out, sub, |consumer, id| cursor_message(consumer, id, &text, true));
     }
 
@@ -113,14 +130,18 @@ impl Consumers {
 
     /// Starts the replay of a registered cursor subscription, with its first cursor and the gap that the owners found.
     pub(crate) fn open_with_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+        let Some(scope) = self.subscriptions.get(sub).map(|own| self.cursor_scope(own.conn())) else { return };
         let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
         let Some(Replay { unread, snapshots, cursors: Some(cursors), .. }) = replay else {
-            self.send_own_cursor(out, sub, None);
-            return self.send_live_marker(out, sub);
+            let text = self.cursor.text(scope).to_vec();
+            self.send_own_cursor(out, sub, &text);
+            return self.send_live_marker(out, sub, scope);
         };
-        let (opening, gap) = (cursors.open(snapshots, unread, &self.cursor), cursors.gap());
+        let (opening, gap) = (cursors.open(snapshots, unread, &self.cursor, scope), cursors.gap());
         self.release_resume(sub);
-        self.send_own_cursor(out, sub, opening.as_ref().map(String::as_bytes));
+        if let Some(text) = opening {
+            self.send_own_cursor(out, sub, text.as_bytes());
+        }
         if let Some(reason) = gap {
             self.send_gap(out, sub, reason);
         }
@@ -128,12 +149,13 @@ impl Consumers {
 
     /// Continues a cursor subscription's replay after every queued owner has been read.
     pub(crate) fn on_owners_read(&mut self, out: &mut dyn Outbox, sub: SubRef) {
-        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let conn = subscription.conn();
-        let Some(Replay { unread, cursors: Some(cursors), live, .. }) = subscription.replay_mut() else { return };
+        let Some(conn) = self.subscriptions.get(sub).map(Subscription::conn) else { return };
+        let scope = self.cursor_scope(conn);
+        let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
+        let Some(Replay { unread, cursors: Some(cursors), live, .. }) = replay else { return };
         if cursors.is_levelling() {
             if let Some(text) = cursors.end_pass(unread, &self.cursor) {
-                self.send_own_cursor(out, sub, Some(text.as_bytes()));
+                self.send_own_cursor(out, sub, text.as_bytes());
             }
         } else if *live {
             let is_catch_up = cursors.is_catch_up();
@@ -141,11 +163,11 @@ impl Consumers {
             if is_catch_up {
                 self.send_cursor(out, conn)
             } else {
-                self.send_live_marker(out, sub)
+                self.send_live_marker(out, sub, scope)
             }
             self.update_membership(out, sub);
         } else {
-            let id = format!("id: {}\n", cursors.last_cursor(&self.cursor));
+            let id = format!("id: {}\n", cursors.last_cursor(&self.cursor, scope));
             if self.subscriptions.consumer_mut(conn).is_some_and(Consumer::end) {
                 out.complete_event_stream(conn, &[id.into_bytes(), cursor::closing("replay-complete", None)].concat());
             }

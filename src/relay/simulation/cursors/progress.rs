@@ -14,7 +14,7 @@ fn roomy_world(seed: u64) -> CursorWorld {
 
 impl CursorWorld {
     /// Runs some iterations of every core, without opening any socket's window.
-    fn turns(&mut self, count: usize) {
+    pub(super) fn turns(&mut self, count: usize) {
         for core in (0..self.machine.cores.len()).cycle().take(count * self.machine.cores.len()) {
             self.machine.cores[core].out.admits = Admits::Everything;
             self.machine.turn(core, &mut self.random);

@@ -83,3 +83,26 @@ fn crashes_and_a_slow_or_failing_disk_lose_no_accepted_event_and_cause_no_gap() 
 fn events_that_the_age_limit_removes_are_delivered_or_covered_by_a_gap() {
     run_seeds(Duration::from_millis(300));
 }
+
+#[test]
+fn the_cursor_of_one_session_resumes_all_sessions_while_other_owners_wait_for_the_disk() {
+    for seed in 0..12 {
+        let mut world = CursorWorld::stored(seed, FOREVER);
+        world.watchers = vec![Watcher { filter: ONE_SESSION, cursor: "now".into(), ..Watcher::default() }];
+        world.catch_up();
+        // The cursor is ahead of the other owners if its session has the newest event.
+        while world.published.last().is_none_or(|newest| newest.session != 0) {
+            world.post();
+            world.machine.rest(&mut world.random);
+            world.receive();
+        }
+        world.disk.as_ref().unwrap().borrow_mut().stall(1000);
+        (0..4 * SESSIONS).for_each(|_| world.post());
+        world.turns(5);
+        world.widen(0);
+        world.connect(0);
+        world.turns(20);
+        world.catch_up();
+        assert_eq!(world.watchers[0].gaps, 0, "seed {seed}");
+    }
+}
