@@ -40,6 +40,15 @@ fn post_request(event: &str) -> Vec<u8> {
     request("POST", "/events", &[JSON], event.as_bytes())
 }
 
+fn hello(role: &str) -> String {
+    format!(r#"{{"type":"hello","versions":["0.1"],"role":"{role}","identity":{{"agent":"client"}}}}"#)
+}
+
+/// Returns WebSocket messages as the bytes of one write.
+fn frames(messages: &[impl AsRef<str>]) -> Vec<u8> {
+    messages.iter().flat_map(|text| frame_bytes(true, opcode::TEXT, text.as_ref().as_bytes())).collect()
+}
+
 /// Connects four kinds of client to each session in turn, and expects them to end up on one core.
 fn expect_clients_to_gather(relay: &Relay) {
     for session in sessions() {
@@ -94,8 +103,7 @@ fn input_that_follows_a_move_at_once_is_handled_in_order() {
         let mut sse = Sse::subscribe(&relay, &[("filter", &filter(&session))]);
 
         let mut emitter = Ws::hello(&relay, "emitter", &session).into_http();
-        let frames = events[..20].iter().flat_map(|event| frame_bytes(true, opcode::TEXT, event.as_bytes()));
-        emitter.send(frames.collect::<Vec<u8>>());
+        emitter.send(frames(&events[..20]));
         sse.expect(&events[..20]);
 
         let mut publisher = Http::connect(&relay);
@@ -112,10 +120,9 @@ fn input_that_follows_a_move_at_once_is_handled_in_order() {
 fn a_consumer_moves_even_if_its_subscription_arrives_with_its_hello() {
     let relay = start(|_| {});
     for session in sessions() {
-        let hello = r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"page"}}"#.to_owned();
         let subscribe = format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, filter(&session));
         let mut consumer = Ws::connect(&relay);
-        consumer.send([hello, subscribe].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
+        consumer.send(frames(&[&hello("consumer"), &subscribe]));
         assert_eq!(consumer.json()["type"], "hello");
         assert_eq!(consumer.json()["type"], "subscribed");
         let events = numbered(&session, 1..=2);
@@ -123,6 +130,21 @@ fn a_consumer_moves_even_if_its_subscription_arrives_with_its_hello() {
         consumer.expect(&events);
     }
     assert!(moves(&relay) > 0);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn an_event_is_published_although_its_connection_is_reset_before_it_can_move() {
+    let relay = start(|_| {});
+    let emitters: Vec<_> = sessions().map(|session| (Ws::connect(&relay), event(&session, 1).build())).collect();
+    // The relay finds the input and the reset at the same time, so it cannot write its reply to the hello.
+    relay.signal("STOP");
+    for (mut emitter, event) in emitters {
+        emitter.send(frames(&[&hello("emitter"), &event]));
+        socket2::SockRef::from(&**emitter.stream()).set_linger(Some(std::time::Duration::ZERO)).unwrap();
+    }
+    relay.signal("CONT");
+    wait_until("every event is published", || relay.count("sessions") == SESSIONS as u64);
 }
 
 #[test]
@@ -167,7 +189,9 @@ fn a_shutdown_closes_connections_that_are_moving() {
     let mut clients: Vec<_> = (0..100).map(|_| Ws::hello(&relay, "consumer", "page")).collect();
     for (index, client) in clients.iter_mut().enumerate() {
         client.text(format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, filter(&index.to_string())));
-        if index == 50 {
+        if index == 20 {
+            wait_until("a connection has moved", || moves(&relay) > 0);
+        } else if index == 60 {
             relay.signal("TERM");
         }
     }

@@ -20,7 +20,7 @@ use tracing::debug;
 use self::batch::SendBatch;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
-use crate::engine::connection::{Connection, ProtocolState};
+use crate::engine::connection::{Connection, MoveState, ProtocolState};
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::{ConnId, Ending};
@@ -194,6 +194,10 @@ impl FlushBudget {
 impl ConnectionMut<'_> {
     /// Ends a connection whose write failed.
     fn fail_write(&mut self, error: &io::Error) {
+        // Input that waits for a move must be handled first. The next read or write fails too.
+        if matches!(self.conn.move_state, MoveState::Requested(_)) {
+            return;
+        }
         debug!(slot = self.id.slot, %error, "cannot write to a client's socket");
         self.end(if self.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
     }

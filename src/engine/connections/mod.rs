@@ -79,7 +79,7 @@ impl Connections {
         if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted()) {
             tls.close();
         }
-        if let MoveState::Moved(key) = conn.move_state {
+        if let MoveState::Requested(key) | MoveState::Moved(key) = conn.move_state {
             resources.process.moves.remove(key);
         }
         leave_shared_stream(resources, &mut conn);

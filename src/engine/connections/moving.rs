@@ -23,7 +23,7 @@ impl ConnectionMut<'_> {
         if !is_allowed || !resources.process.moves.try_add(key) {
             return false;
         }
-        self.conn.move_state = MoveState::Moved(key);
+        self.conn.move_state = MoveState::Requested(key);
         self.lists.note_move(RequestedMove { id: self.id, to, frame: message.map(client_frame).unwrap_or_default() });
         true
     }
@@ -48,8 +48,11 @@ impl ConnectionMut<'_> {
 
     /// Leaves the connection on this core for good.
     pub(in crate::engine) fn cancel_move(&mut self) {
-        if let MoveState::Moved(key) = std::mem::replace(&mut self.conn.move_state, MoveState::Cancelled) {
+        if let MoveState::Requested(key) = std::mem::replace(&mut self.conn.move_state, MoveState::Cancelled) {
             self.resources.process.moves.remove(key);
+        }
+        if !self.conn.queue.is_empty() {
+            self.schedule_flush();
         }
     }
 }
@@ -65,6 +68,9 @@ impl Connections {
         // The entries in this core's lists and timer wheel are stale now.
         conn.membership = Membership::default();
         conn.timers.forget_entry();
+        if let MoveState::Requested(key) = conn.move_state {
+            conn.move_state = MoveState::Moved(key);
+        }
         Some(conn)
     }
 

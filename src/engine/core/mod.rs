@@ -168,7 +168,7 @@ impl<S: Service> Core<S> {
         self.begin_drain();
         self.expiry.expire(&mut self.host);
         self.reader.read(&mut self.host);
-        moving::move_requested(&mut self.host, self.poll.registry());
+        moving::move_requested(&mut self.host, &mut self.reader, self.poll.registry());
         self.host.remove_ended();
         self.host.exchange_mail();
         self.host.remove_ended();

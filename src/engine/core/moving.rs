@@ -12,13 +12,14 @@ use tracing::debug;
 use crate::engine::connections::opening;
 use crate::engine::connections::outbox::Context;
 use crate::engine::core::host::ServiceHost;
+use crate::engine::core::input::SocketReader;
 use crate::engine::handover::{Handover, MovedConnection};
 use crate::engine::service::{ConnId, ConnName, CoreId, Ending, Outbox, Service};
 use crate::engine::token;
 
 /// Carries out the moves that the service has asked for since the last call.
 #[inline]
-pub(super) fn move_requested<S: Service>(host: &mut ServiceHost<S>, registry: &Registry) {
+pub(super) fn move_requested<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, registry: &Registry) {
     while let Some(request) = host.context_mut().connections.lists_mut().next_move() {
         let (id, to) = (request.id, request.to);
         let Context { connections, resources, .. } = host.context_mut();
@@ -30,6 +31,8 @@ pub(super) fn move_requested<S: Service>(host: &mut ServiceHost<S>, registry: &R
         } else {
             conn.cancel_move();
             host.context_mut().resume(id);
+            // A failed write at the end of this iteration would discard the input.
+            reader.read_one(host, id);
         }
     }
 }
