@@ -38,7 +38,6 @@ PUBLISH_MIB = 32
 RECEIVE_MIB = 8
 SPLIT_RELAYS = 4
 SPLIT_GROUPS = (1, 2, 4)
-SPLIT_EVENTS_PER_SECOND = 6000
 
 
 @dataclass
@@ -181,12 +180,12 @@ class Bench:
             events = self.load("ingest", fleet[:1], f"--publishers={PUBLISHERS}")["published"]
             return {name: 1e6 * (server.cpu_seconds() - before[name]) / events for name, server in watched.items()}
 
-    def split_costs(self, groups: int) -> Figures:
-        """Spread a fixed rate over four relays in `groups` clusters. Return the CPU µs per event of the whole load."""
+    def split_costs(self, groups: int, rate: int | None) -> Figures:
+        """Spread a load over four relays in `groups` clusters. Return the CPU µs per event of the whole load."""
         with nats_server() as nats, ExitStack() as stack:
             names = [f"--cluster-name=group{index % groups}" for index in range(SPLIT_RELAYS)]
             relays = [stack.enter_context(self.relay(nats, name)) for name in names]
-            options = [f"--publishers={PUBLISHERS // groups}", f"--rate={SPLIT_EVENTS_PER_SECOND // groups}"]
+            options = [f"--publishers={PUBLISHERS // groups}", *([f"--rate={rate // groups}"] if rate else [])]
             before = [server.cpu_seconds() for server in (nats, *relays)]
             with ThreadPoolExecutor(groups) as pool:
                 loads = [pool.submit(self.load, "ingest", relays[group::groups], *options) for group in range(groups)]
@@ -256,13 +255,13 @@ def print_sizing(figures: Figures) -> None:
             print(f"| {consumers:,} | {rate} | {relays} | {limit} | {ceiling:,.0f} | {bottleneck} |")
 
 
-def print_split(bench: Bench, rounds: int) -> None:
+def print_split(bench: Bench, rounds: int, rate: int | None) -> None:
     """Measure each layout once per round, in rotating order. Calculate the ratios within each round."""
     results: dict[int, list[Figures]] = {groups: [] for groups in SPLIT_GROUPS}
     for number in range(rounds):
         first = number % len(SPLIT_GROUPS)
         for groups in SPLIT_GROUPS[first:] + SPLIT_GROUPS[:first]:
-            results[groups].append(bench.split_costs(groups))
+            results[groups].append(bench.split_costs(groups, rate))
     print("| Clusters × relays | Events/s | Busiest relay, µs per event | Ratio | NATS, µs per event | Ratio |")
     print("|---|---:|---:|---:|---:|---:|")
     for groups, runs in results.items():
@@ -287,11 +286,12 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="how often each measurement is repeated")
     parser.add_argument("--consumers", type=int, default=1000, help="consumers in the fan-out scenarios")
     parser.add_argument("--split", action="store_true", help="compare one cluster with one for each group of teams")
+    parser.add_argument("--rate", type=int, help="with --split, the events per second in total (default: unlimited)")
     arguments = parser.parse_args()
     prepare_process()
     bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
     if arguments.split:
-        print_split(bench, arguments.rounds)
+        print_split(bench, arguments.rounds, arguments.rate)
         return
     figures = medians(arguments.rounds, lambda: measure_round(bench))
     print_targets(figures, bench.consumers, bench.stall())
