@@ -16,8 +16,8 @@ use super::{AccessRefusal, Protocol, Refused, Request};
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, Outbox, Post, Response, Undone, Verdict,
-    Who, Work,
+    Admits, ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, MovedState, Outbox, Post, Response, Undone,
+    Verdict, Who, Work,
 };
 use crate::limits::Limits;
 use crate::ops::metrics;
@@ -375,6 +375,16 @@ impl<P: Leasable> Protocol for Leased<P> {
 
     fn on_gone(&mut self, out: LeasedPost<'_, P>, conn: ConnId, ending: Ending) {
         self.call(out, |protocol, out| protocol.on_gone(out, conn, ending));
+    }
+
+    fn on_move_out(&mut self, out: LeasedPost<'_, P>, conn: ConnId) -> MovedState {
+        let mut state: MovedState = Box::new(());
+        self.call(out, |protocol, out| state = protocol.on_move_out(out, conn));
+        state
+    }
+
+    fn on_move_in(&mut self, out: LeasedPost<'_, P>, conn: ConnId, state: MovedState) {
+        self.call(out, |protocol, out| protocol.on_move_in(out, conn, state));
     }
 
     fn on_drained(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {

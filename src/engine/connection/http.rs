@@ -100,6 +100,7 @@ struct IncomingBody {
 
 /// The result of one decoding step.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "boxing the head would allocate for every request")]
 pub(in crate::engine) enum HttpStep<'a> {
     /// More input is needed.
     Need,
