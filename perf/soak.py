@@ -8,7 +8,7 @@ anything, or if a feature gets no traffic. A run of under eight minutes is too s
 Needs Linux, root, iproute2, openssl and the packages in .ci/requirements.txt. All traffic stays in two private network
 namespaces, so several soaks can run at once.
 
-    python3 perf/soak.py target/release/aep-relay --duration 1200
+    python3 perf/soak.py target/release/aep-relay --duration 2400
 """
 
 import argparse
