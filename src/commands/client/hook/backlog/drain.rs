@@ -32,7 +32,8 @@ impl EventBacklog {
         let (mut oldest_events, mut is_needed) = (String::new(), false);
         for (session, event) in self.oldest_events()? {
             // The hook's own session counts here, so that the hooks of all refused sessions share one record.
-            if self.try_sender(&session)?.is_some() {
+            // A background process that is sending a session may have an outdated token.
+            if self.try_sender(&session)?.is_some() || (was_accepted && self.is_being_drained()?) {
                 oldest_events += &event;
                 is_needed |= session != own_session;
             }
@@ -47,6 +48,11 @@ impl EventBacklog {
         }
         let _repeated_sooner = files::open(&record).and_then(|mut file| file.write_all(fingerprint.as_bytes()));
         Ok(true)
+    }
+
+    fn is_being_drained(&self) -> io::Result<bool> {
+        let path = self.path.with_extension("drain");
+        Ok(path.exists() && files::try_lock(&path)?.is_none())
     }
 
     /// Calls `send` for one session after another, until only sessions that the relay refuses are left. After an
@@ -192,6 +198,16 @@ mod tests {
             assert_eq!(backlog.drain(started, 404, 1), requests, "{running} {unchanged}");
             assert_eq!(backlog.0.path.exists(), requests == "a", "the events are kept");
         }
+    }
+
+    #[test]
+    fn an_accepted_hook_hands_over_the_events_that_a_background_process_is_sending() {
+        let backlog = TemporaryBacklog::new();
+        let _sending = backlog.0.try_sender("a").unwrap().unwrap();
+        assert!(!backlog.0.claim_handover("b", true).unwrap(), "another hook sends its own events");
+        let _draining = files::lock(&backlog.0.path.with_extension("drain")).unwrap();
+        assert!(!backlog.0.claim_handover("b", false).unwrap());
+        assert!(backlog.0.claim_handover("b", true).unwrap());
     }
 
     #[test]
