@@ -442,7 +442,8 @@ fn stalled_consumers_are_disconnected_before_a_new_one_with_a_larger_backlog() {
         options.env("AEP_CORES", 1).env("AEP_MAX_BODY", 1024 * KIB);
         options.env("AEP_DELIVERY_BYTES", 4096 * KIB).env("AEP_BACKLOG_BYTES", 2048 * KIB);
     });
-    // Gives a new consumer an event that it does not read. Four later ones push that event into a backlog.
+    // Gives a new consumer an event that it does not read. Four later ones push that event into a backlog. With TLS,
+    // the encrypted event is a backlog at once.
     let fall_behind = |index: usize, bytes: usize| {
         let session = format!("session-{index}");
         let stream = Sse::narrow(&relay, &[("filter", &json!({"session": session}).to_string())]);
@@ -454,8 +455,10 @@ fn stalled_consumers_are_disconnected_before_a_new_one_with_a_larger_backlog() {
     thread::sleep(Duration::from_secs(3));
 
     let (mut reader, unread) = fall_behind(4, 1000 * KIB);
-    let _later: Vec<_> = (5..9).map(|index| fall_behind(index, 900 * KIB)).collect();
-    wait_until("three consumers are disconnected", || relay.metric("slow_consumers", "") >= 3);
+    let three_are_disconnected = || relay.metric("slow_consumers", "") >= 3;
+    let later = (5..9).take_while(|_| !three_are_disconnected());
+    let _later: Vec<_> = later.map(|index| fall_behind(index, 900 * KIB)).collect();
+    wait_until("three consumers are disconnected", three_are_disconnected);
     reader.expect(&unread);
 }
 
