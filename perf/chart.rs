@@ -1,11 +1,14 @@
 //! `aep-chart`: draws `results/compare.json` as an SVG of server CPU per delivery, relative to the baseline server.
 //!
 //! Each fan-out scenario gets a chart with its own linear axis from zero to its slowest server. A bar shows the median
-//! ratio over the rounds, and its whisker the minimum and maximum.
+//! ratio over the rounds, and its whisker the minimum and maximum. The results of `perf/latency.py` are drawn by
+//! [`curves`] instead.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]
 
+mod curves;
 mod palette;
+mod plot;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -18,12 +21,13 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use serde_json::Value;
 
 use palette::{BACKGROUND, FAINT, GRID, MAIN, OTHER, TEXT};
+use plot::DrawResult;
 
-/// Draw the results of `perf/compare` as an SVG chart.
+/// Draw the results of `perf/compare` or `perf/latency.py` as an SVG chart.
 #[derive(Debug, Parser)]
 #[command(name = "aep-chart", after_help = "Example:\n  aep-chart results/compare.json chart.svg")]
 struct Arguments {
-    /// JSON results written by `perf/compare`
+    /// JSON results written by `perf/compare` or `perf/latency.py`
     #[arg(default_value = "perf/results/compare.json")]
     from: PathBuf,
     /// SVG file to write
@@ -63,7 +67,6 @@ const BOLD: i32 = 17;
 const SMALL: i32 = 15;
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 /// One server's ratios to the baseline, and its median CPU time.
 #[derive(Debug)]
@@ -98,6 +101,10 @@ fn main() -> ExitCode {
 fn draw(arguments: &Arguments) -> Result<(), String> {
     let text = std::fs::read_to_string(&arguments.from).map_err(|e| format!("{}: {e}", arguments.from.display()))?;
     let document: Value = serde_json::from_str(&text).map_err(|e| format!("{}: {e}", arguments.from.display()))?;
+    let write = |svg| std::fs::write(&arguments.to, svg).map_err(|e| format!("{}: {e}", arguments.to.display()));
+    if let Some(workloads) = document.get("curves") {
+        return write(curves::render_svg(workloads, &about(&document))?);
+    }
     let charts = charts(&document);
     if charts.is_empty() {
         return Err(format!(
@@ -106,8 +113,7 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
             arguments.from.display()
         ));
     }
-    let svg = render_svg(&charts, &about(&document)).map_err(|e| e.to_string())?;
-    std::fs::write(&arguments.to, svg).map_err(|e| format!("{}: {e}", arguments.to.display()))
+    write(render_svg(&charts, &about(&document)).map_err(|e| e.to_string())?)
 }
 
 /// Builds the charts, sorted by binding, number of consumers and batching.
@@ -172,13 +178,18 @@ fn render_svg(charts: &[Chart], about: &[String; 2]) -> Result<String, DrawingAr
     Ok(palette::titled(&svg, TITLE, &format!("<style>{}</style>", palette::dark_mode_css())))
 }
 
-/// Draws the title, machine description and legend.
-fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> DrawResult {
-    let title = ("sans-serif", LARGE).into_font().style(FontStyle::Bold).color(&TEXT);
-    area.draw(&Text::new(TITLE, (MARGIN, 12), title))?;
-    draw_text(area, SUBTITLE, (MARGIN, 44), HPos::Left, &TEXT)?;
+/// Draws the title and the machine description.
+fn draw_title(area: &Area<'_>, title: &str, subtitle: &str, [machine, when]: &[String; 2]) -> DrawResult {
+    let style = ("sans-serif", LARGE).into_font().style(FontStyle::Bold).color(&TEXT);
+    area.draw(&Text::new(title, (MARGIN, 12), style))?;
+    draw_text(area, subtitle, (MARGIN, 44), HPos::Left, &TEXT)?;
     draw_text(area, machine, (MARGIN, 66), HPos::Left, &FAINT)?;
-    draw_text(area, when, (MARGIN, 83), HPos::Left, &FAINT)?;
+    draw_text(area, when, (MARGIN, 83), HPos::Left, &FAINT)
+}
+
+/// Draws the title, machine description and legend.
+fn head(area: &Area<'_>, about: &[String; 2], rounds: u64) -> DrawResult {
+    draw_title(area, TITLE, SUBTITLE, about)?;
     let y = 106;
     area.draw(&Rectangle::new([(MARGIN, y - 7), (MARGIN + 34, y + 7)], OTHER.filled()))?;
     whisker(area, (MARGIN + 24, MARGIN + 46), y)?;

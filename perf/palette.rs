@@ -20,9 +20,12 @@ pub(crate) const MAIN: RGBColor = RGBColor(0x1f, 0x6f, 0xb4);
 pub(crate) const OTHER: RGBColor = RGBColor(0xb0, 0xb8, 0xc0);
 /// The baseline run of a comparison.
 pub(crate) const BASELINE: RGBColor = RGBColor(0xc7, 0x75, 0x1d);
+/// Further series that must be told apart by colour.
+pub(crate) const GREEN: RGBColor = RGBColor(0x2e, 0x8b, 0x57);
+pub(crate) const PURPLE: RGBColor = RGBColor(0x9b, 0x4f, 0xa8);
 
 /// Each colour and its dark mode replacement.
-const DARK_COLOURS: [(RGBColor, &str); 8] = [
+const DARK_COLOURS: [(RGBColor, &str); 10] = [
     (BACKGROUND, "#16191d"),
     (TEXT, "#d8dce0"),
     (FAINT, "#9aa3ac"),
@@ -31,6 +34,8 @@ const DARK_COLOURS: [(RGBColor, &str); 8] = [
     (MAIN, "#58a6e8"),
     (OTHER, "#66707b"),
     (BASELINE, "#e9a04e"),
+    (GREEN, "#56c288"),
+    (PURPLE, "#cc8ad8"),
 ];
 
 /// Returns the style sheet for dark mode.

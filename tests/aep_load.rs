@@ -3,22 +3,32 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
+#[path = "aep_load/capacity.rs"]
+mod capacity;
 #[path = "aep_load/devices.rs"]
 mod devices;
+#[path = "aep_load/histograms.rs"]
+mod histograms;
 #[path = "aep_load/negotiation.rs"]
 mod negotiation;
 #[path = "aep_load/proxy.rs"]
 mod proxy;
 #[path = "aep_load/reference.rs"]
 mod reference;
+#[path = "aep_load/schedule.rs"]
+mod schedule;
 #[path = "aep_load/sessions.rs"]
 mod sessions;
+#[path = "aep_load/shaping.rs"]
+mod shaping;
 #[path = "aep_load/sources.rs"]
 mod sources;
 #[path = "aep_load/stalled.rs"]
 mod stalled;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 mod support;
+#[path = "aep_load/targets.rs"]
+mod targets;
 #[path = "aep_load/trace.rs"]
 mod trace;
 
@@ -41,6 +51,20 @@ fn aep_load(arguments: &[&str], address: SocketAddr, kind: &str) -> Command {
     }
     command.env_remove("AEP_TOKEN");
     command
+}
+
+/// Returns the command for arguments that are separated by spaces.
+fn command(words: &str, address: SocketAddr) -> Command {
+    aep_load(&words.split_whitespace().collect::<Vec<_>>(), address, "aep")
+}
+
+fn start(command: &mut Command) -> Child {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+#[track_caller]
+fn figure(report: &Value, name: &str) -> f64 {
+    report["figures"][name].as_f64().unwrap_or_else(|| panic!("no {name} in {report:#}"))
 }
 
 /// Runs it; its status, figures and stderr.
@@ -482,16 +506,17 @@ fn forget(mut stream: TcpStream) {
     }
 }
 
-/// What `perf/compare` keeps of a run is enough to draw it again, with nothing measured.
 #[test]
-fn what_was_compared_is_drawn_again_without_measuring() {
-    let kept = format!("{}/perf/results/1000-consumers/compare.json", env!("CARGO_MANIFEST_DIR"));
-    let path = support::system_scratch("chart.svg");
-    let drawn = Command::new(env!("CARGO_BIN_EXE_aep-chart")).args([kept.as_str(), path.to_str().unwrap()]).status();
-    assert!(drawn.unwrap().success());
-    let picture = std::fs::read_to_string(&path).unwrap();
-    std::fs::remove_file(&path).unwrap();
-    assert_eq!(picture, include_str!("../perf/results/1000-consumers/compare.svg"), "perf/compare --redraw");
+fn the_published_charts_are_drawn_from_the_published_results() {
+    for name in ["1000-consumers/compare", "latency"] {
+        let published = |kind: &str| format!("{}/perf/results/{name}.{kind}", env!("CARGO_MANIFEST_DIR"));
+        let path = support::system_scratch("chart.svg");
+        let drawn = Command::new(env!("CARGO_BIN_EXE_aep-chart")).arg(published("json")).arg(&path).status();
+        assert!(drawn.unwrap().success());
+        let chart = std::fs::read_to_string(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        assert!(chart == std::fs::read_to_string(published("svg")).unwrap(), "redraw {name}.svg with aep-chart");
+    }
 }
 
 #[test]

@@ -3,22 +3,26 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::event::trace::Trace;
-use super::event::{EVENT_BYTES_MAX, event_bytes_min, session};
+use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session};
 use super::failure::Failure;
 use super::progress::Progress;
 
+pub(crate) const CONSUMERS_MAX: u32 = 100_000;
 /// Maximum of consumers × followed sessions. Tracking each pair takes memory.
 const TRACKED_PAIRS_MAX: u64 = 20_000_000;
 
+/// The publisher options that would keep `capacity` from setting the pace.
+const NOT_FOR_CAPACITY: [&str; 4] = ["events", "window", "recorded_timing", "speed"];
+
 const STATUS: &str = "\
 Example:
-  aep-load fanout --consumers 1000 --rate 100 --duration 10s
+  aep-load capacity --consumers 1000 --p99 50ms --target http://127.0.0.1:8787
 
 TIME is a duration such as 500ms, 2s or 1m30s. If the server requires a token, set AEP_TOKEN.
 
@@ -26,7 +30,8 @@ Exit status:
   0  Every event arrived once, intact and in order.
   1  Some events were lost, duplicated, reordered or damaged.
   2  The run could not start, or was ended early by SIGINT, SIGTERM or the server.
-     Partial results are printed and marked as incomplete. A second signal exits immediately.";
+     Partial results are printed and marked as incomplete. A second signal exits immediately.
+  3  Events arrived, but too slowly: --p99 was exceeded, or events that were due were not sent.";
 
 /// Load-test a relay, and check that every event arrives once and in order.
 #[derive(Debug, Parser)]
@@ -42,9 +47,9 @@ pub(crate) struct Arguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Common options")]
 pub(crate) struct Common {
-    /// Server to test: http://HOST:PORT, https://HOST:PORT or unix:/PATH. To trust a private CA, set AEP_TLS_CA to its
-    /// PEM file. For a cluster, separate the URLs with commas; connections are spread over them, and a consumer moves
-    /// to the next URL each time it reconnects
+    /// Server to test: an http or https URL, or unix:/PATH. To trust a private CA, set AEP_TLS_CA to its PEM file.
+    /// For a cluster, separate the URLs with commas; connections are spread over them, and a consumer moves to the
+    /// next URL each time it reconnects
     #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:8787")]
     pub(crate) target: String,
     /// Local IP addresses to connect from, in rotation, separated by commas. On Linux, one address allows about 28,000
@@ -54,6 +59,13 @@ pub(crate) struct Common {
     /// Type of server to test
     #[arg(long, global = true, value_enum, default_value_t = Kind::Aep)]
     pub(crate) kind: Kind,
+    /// Start every session name with this text, for a token that is limited to a session prefix
+    #[arg(long, global = true, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    #[arg(value_parser = parse_prefix)]
+    pub(crate) session_prefix: String,
+    /// Exit with status 3 if the 99th percentile of latency exceeds this time (default for `capacity`: 50ms)
+    #[arg(long, global = true, value_parser = humantime::parse_duration, value_name = "TIME")]
+    pub(crate) p99: Option<Duration>,
     /// Measure the CPU and memory use of this server process; may be repeated
     #[arg(long, global = true)]
     pub(crate) pid: Vec<u32>,
@@ -63,6 +75,9 @@ pub(crate) struct Common {
     /// Write a self-contained HTML report to this file
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) report: Option<PathBuf>,
+    /// Write each second's latencies to this file, as an HdrHistogram log that `merge` reads
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) histograms: Option<PathBuf>,
     /// Number of consumer threads (default: the number of CPUs minus one, at least 1)
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) threads: Option<u16>,
@@ -72,9 +87,30 @@ pub(crate) struct Common {
     /// Set by SIGINT or SIGTERM to end the run with partial results.
     #[arg(skip)]
     pub(crate) interrupted: Arc<AtomicBool>,
+    /// When the run must end with partial results.
+    #[arg(skip)]
+    pub(crate) deadline: Option<Instant>,
     /// The progress bar.
     #[arg(skip)]
     pub(crate) progress: Progress,
+}
+
+impl Common {
+    /// Returns whether a signal or the deadline has ended the run.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.is_signalled() || self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+    }
+
+    pub(crate) fn is_signalled(&self) -> bool {
+        self.interrupted.load(Ordering::SeqCst)
+    }
+}
+
+fn parse_prefix(text: &str) -> Result<String, &'static str> {
+    if text.contains(|character: char| character.is_control() || matches!(character, '"' | '\\' | '*')) {
+        return Err("expected a prefix without `*`, quotes, backslashes or control characters, such as team/");
+    }
+    Ok(text.to_owned())
 }
 
 /// The type of server under test.
@@ -89,7 +125,7 @@ pub(crate) enum Kind {
     Bare,
     /// nginx with nchan: one channel, `/pub/load` and `/sub/load`
     Nchan,
-    /// nats-server: core protocol, subject `load.SESSION`
+    /// nats-server: core protocol, subjects under `load.`
     Nats,
     /// The session transport of an AEP relay, selected by the `sessions` scenario
     #[value(skip)]
@@ -98,6 +134,24 @@ pub(crate) enum Kind {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Find the highest load that the server carries within a latency limit
+    ///
+    /// Raises the rate until --p99 is exceeded or an event is lost, narrows the result down, and confirms it with a
+    /// longer run. With --rate, raises the number of consumers instead, starting from --consumers.
+    #[command(after_help = "Example:\n  aep-load capacity --consumers 1000 --p99 50ms --report capacity.html")]
+    #[command(mut_arg("duration", |it| it.default_value("3s").help("How long to measure each step")))]
+    #[command(mut_arg("warmup", |it| it.default_value("500ms")))]
+    #[command(mut_arg("rate", |it| it.help("Keep this many events per second, and raise the number of consumers")))]
+    #[command(mut_args(|it| if NOT_FOR_CAPACITY.contains(&it.get_id().as_str()) { it.hide(true) } else { it }))]
+    Capacity {
+        #[command(flatten)]
+        consumers: ConsumerArgs,
+        #[command(flatten)]
+        load: LoadArgs,
+        /// Stop searching after this long, and report the best result so far
+        #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
+        time_limit: Duration,
+    },
     /// Measure delivery rate, latency and CPU use with many consumers
     #[command(after_help = "Example:\n  aep-load fanout --consumers 1000 --rate 100 --duration 10s")]
     Fanout {
@@ -181,6 +235,16 @@ pub(crate) enum Command {
         #[arg(long, value_enum, default_value_t = Shape::Session)]
         shape: Shape,
     },
+    /// Combine the latencies of several runs, from the files that --histograms wrote
+    #[command(after_help = "Example:\n  aep-load merge east.hlog west.hlog --p99 50ms")]
+    Merge {
+        /// HdrHistogram logs with values in nanoseconds
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+    },
+    /// Print the manual page
+    #[command(hide = true)]
+    Man,
 }
 
 /// Subscriber options of the `sessions` scenario.
@@ -416,7 +480,7 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsumerArgs {
     /// Number of consumers
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=i64::from(CONSUMERS_MAX)))]
     pub(crate) consumers: u32,
     /// Transport that consumers use
     #[arg(long, value_enum, default_value_t = Binding::Sse)]
@@ -437,7 +501,7 @@ pub(crate) struct ConsumerArgs {
 }
 
 /// Consumers in addition to `--consumers`, with the same options.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct BackgroundConsumerArgs {
     /// Number of additional consumers whose filter matches no event
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=100_000))]
@@ -536,8 +600,13 @@ pub(crate) struct LoadArgs {
 }
 
 impl LoadArgs {
+    /// Returns the attributes of generated events.
+    pub(crate) fn attributes<'a>(&'a self, session_prefix: &'a str) -> Attributes<'a> {
+        Attributes { kind: &self.event_type, severity: self.severity.as_deref(), session_prefix }
+    }
+
     /// Validates these options and returns the number of sessions to publish to.
-    pub(crate) fn sessions_for(&self, consumers: Option<&ConsumerArgs>) -> Result<u32, Failure> {
+    pub(crate) fn sessions_for(&self, consumers: Option<&ConsumerArgs>, session_prefix: &str) -> Result<u32, Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         let needed = match consumers.map(|consumers| (consumers.filter, consumers.consumers)) {
             Some((Filter::Sessions(count), consumers)) => count.saturating_mul(consumers).min(1_000_000),
@@ -563,7 +632,8 @@ impl LoadArgs {
         if !self.event_type.contains('.') {
             return usage("--type: an event type must contain a dot, as in tool.output");
         }
-        self.pace.check(event_bytes_min(sessions, &self.event_type, self.severity.as_deref()))?;
+        let least = if self.trace.is_some() { 0 } else { event_bytes_min(sessions, self.attributes(session_prefix)) };
+        self.pace.check(least)?;
         Ok(sessions)
     }
 }
@@ -575,7 +645,7 @@ mod tests {
     fn fanout(arguments: &[&str]) -> Result<u32, Failure> {
         let arguments = Arguments::parse_from([&["aep-load", "fanout"], arguments].concat());
         let Command::Fanout { consumers, load, .. } = arguments.command else { unreachable!() };
-        load.sessions_for(Some(&consumers))
+        load.sessions_for(Some(&consumers), "")
     }
 
     #[test]

@@ -30,11 +30,11 @@ pub(crate) enum Failure {
     WrongProtocol(String),
     /// A local operation failed.
     Local(&'static str, io::Error),
-    /// The `--report` file cannot be written.
-    Page(PathBuf, io::Error),
+    /// The `--report` or `--histograms` file cannot be written.
+    Output(PathBuf, io::Error),
     /// The server timed out or closed a connection that the run needs.
     Stuck(String),
-    /// SIGINT or SIGTERM was received.
+    /// SIGINT or SIGTERM was received, or the time limit has passed.
     Interrupted,
 }
 
@@ -61,10 +61,17 @@ impl fmt::Display for Failure {
             Self::Refused { request, status: 503, .. } => {
                 write!(f, "{request} was refused with 503: the server is at its connection limit or shutting down")
             }
-            Self::Refused { request, status, answer } => write!(f, "{request} was refused with {status}: {answer}"),
+            Self::Refused { request, status, answer } => {
+                let status = if *status == 0 { String::new() } else { format!(" with {status}") };
+                write!(f, "{request} was refused{status}: {}", answer.replace(char::is_control, " "))?;
+                if answer.contains("\"unauthorized\"") {
+                    f.write_str("; if the token is limited to a session prefix, pass that as --session-prefix")?;
+                }
+                Ok(())
+            }
             Self::WrongProtocol(what) => write!(f, "{what}; check --target and --kind"),
             Self::Local(what, error) => write!(f, "{what} failed: {error}"),
-            Self::Page(path, error) => write!(f, "cannot write the report to {}: {error}", path.display()),
+            Self::Output(path, error) => write!(f, "cannot write {}: {error}", path.display()),
             Self::Stuck(what) => f.write_str(what),
             Self::Interrupted => f.write_str("interrupted"),
         }

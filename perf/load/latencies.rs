@@ -1,58 +1,104 @@
-//! Delivery latencies, split into the same parts as a [`Span`](crate::load::span::Span) to estimate their variation.
+//! Latencies over the course of a phase: in the same parts as a [`Span`](super::span::Span), to estimate their
+//! variation, and for each second.
 
 use hdrhistogram::Histogram;
 
-use super::add_histogram;
-use crate::load::span::{PARTS, SLICE, nanoseconds};
+use super::span::{PARTS, SLICE, nanoseconds};
 
-/// Nanoseconds from each event's timestamp to its receipt, by part.
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// Latencies in nanoseconds, filed under the time at which their event was due.
 #[derive(Debug)]
-pub(crate) struct Latencies([Histogram<u64>; PARTS]);
+pub(crate) struct Latencies {
+    parts: [Histogram<u64>; PARTS],
+    seconds: Vec<Histogram<u64>>,
+}
 
 impl Latencies {
-    pub(super) fn new() -> Self {
-        Self(std::array::from_fn(|_| nanoseconds()))
+    pub(crate) fn new() -> Self {
+        Self { parts: std::array::from_fn(|_| nanoseconds()), seconds: Vec::new() }
     }
 
-    /// Records a latency for an event stamped `stamped` after measurement began. Both are in nanoseconds.
-    pub(super) fn record(&mut self, stamped: u64, latency: u64) {
-        let slice = u128::from(stamped) / SLICE.as_nanos();
-        if let Some(part) = self.0.get_mut((slice % PARTS as u128) as usize) {
-            // The histogram resizes automatically, so this cannot fail.
-            let recorded = part.record(latency);
-            debug_assert!(recorded.is_ok());
+    /// Records a latency for an event that was due at `due` after measurement began. Both are in nanoseconds.
+    pub(crate) fn record(&mut self, due: u64, latency: u64) {
+        let slice = due / SLICE.as_nanos() as u64;
+        record(&mut self.parts[(slice % PARTS as u64) as usize], latency);
+        record(self.second((due / SECOND_NS) as usize), latency);
+    }
+
+    fn second(&mut self, index: usize) -> &mut Histogram<u64> {
+        if self.seconds.len() <= index {
+            self.seconds.resize_with(index + 1, compact_histogram);
         }
+        &mut self.seconds[index]
     }
 
-    pub(super) fn add(&mut self, other: &Self) {
-        self.0.iter_mut().zip(&other.0).for_each(|(sum, other)| add_histogram(sum, other));
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.parts.iter_mut().zip(&other.parts).for_each(|(sum, other)| add_histogram(sum, other));
+        for (index, second) in other.seconds.iter().enumerate() {
+            add_histogram(self.second(index), second);
+        }
     }
 
     /// Returns all parts merged.
     pub(crate) fn whole(&self) -> Histogram<u64> {
         let mut whole = nanoseconds();
-        self.0.iter().for_each(|part| add_histogram(&mut whole, part));
+        self.parts.iter().for_each(|part| add_histogram(&mut whole, part));
         whole
     }
 
     /// Returns the parts. Some are empty after a short run.
     pub(crate) fn parts(&self) -> &[Histogram<u64>] {
-        &self.0
+        &self.parts
     }
+
+    /// Returns the latencies of each second, up to the last second that has any.
+    pub(crate) fn seconds(&self) -> &[Histogram<u64>] {
+        &self.seconds
+    }
+}
+
+/// Creates a histogram that is accurate to 1 % or 1 µs. It takes about 10 KiB, so a long run can keep one per second.
+pub(crate) fn compact_histogram() -> Histogram<u64> {
+    let mut histogram = Histogram::new_with_bounds(1000, 2000, 2).expect("these bounds are allowed");
+    histogram.auto(true);
+    histogram
+}
+
+pub(crate) fn record(histogram: &mut Histogram<u64>, nanoseconds: u64) {
+    // The histograms resize automatically, so this cannot fail.
+    let recorded = histogram.record(nanoseconds);
+    debug_assert!(recorded.is_ok());
+}
+
+pub(crate) fn add_histogram(sum: &mut Histogram<u64>, other: &Histogram<u64>) {
+    // The histograms resize automatically, so this cannot fail.
+    let added = sum.add(other);
+    debug_assert!(added.is_ok());
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn counts(histograms: &[Histogram<u64>]) -> Vec<u64> {
+        histograms.iter().map(Histogram::len).collect()
+    }
+
     #[test]
-    fn latencies_go_to_the_part_of_their_slice() {
+    fn latencies_go_to_the_part_and_the_second_in_which_they_were_due() {
         let mut latencies = Latencies::new();
         let slice = SLICE.as_nanos() as u64;
-        for stamped in [0, slice - 1, slice, 5 * slice] {
-            latencies.record(stamped, 1000);
+        for due in [0, slice - 1, slice, 10 * slice] {
+            latencies.record(due, 1000);
         }
-        let counts: Vec<u64> = latencies.parts().iter().map(Histogram::len).collect();
-        assert_eq!((counts, latencies.whole().len()), (vec![3, 1, 0, 0, 0], 4));
+        assert_eq!((counts(latencies.parts()), latencies.whole().len()), (vec![3, 1, 0, 0, 0], 4));
+        assert_eq!(counts(latencies.seconds()), [3, 0, 1]);
+
+        let mut sum = Latencies::new();
+        sum.record(0, 60 * SECOND_NS);
+        sum.add(&latencies);
+        assert_eq!(counts(sum.seconds()), [4, 0, 1]);
+        assert!(sum.seconds()[0].max().abs_diff(60 * SECOND_NS) < SECOND_NS * 6 / 10);
     }
 }

@@ -11,37 +11,46 @@ mod decode;
 mod event;
 mod failure;
 mod interrupt;
+mod latencies;
+mod network;
+mod output;
 mod process;
 mod progress;
 mod publishers;
 mod report;
 mod rig;
 mod scenario;
+mod schedule;
 mod shared;
 mod sources;
 mod span;
 mod target;
 mod transport;
+mod url;
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 
-use arguments::Arguments;
+use arguments::{Arguments, Command};
 use failure::Failure;
-use report::{Page, Verdict};
+use output::OutputFile;
+use report::Verdict;
 
 /// Exit status if events were lost, duplicated, reordered or damaged.
 const FAULTY: u8 = 1;
 /// Exit status if the run could not start or ended early.
 const INCOMPLETE: u8 = 2;
+/// Exit status if the latency was too high, or events that were due were not sent.
+const TOO_SLOW: u8 = 3;
 
 /// Runs the command line and returns the exit status.
 pub(crate) fn run() -> ExitCode {
     match load(Arguments::parse()) {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
         Ok(Verdict::Faulty) => ExitCode::from(FAULTY),
+        Ok(Verdict::TooSlow) => ExitCode::from(TOO_SLOW),
         Ok(Verdict::Incomplete(why)) => {
             print_error(&format!("incomplete: {why}"));
             ExitCode::from(INCOMPLETE)
@@ -64,9 +73,13 @@ fn print_error(what: &str) {
 
 /// Runs the scenario and writes its report.
 fn load(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure> {
+    if matches!(command, Command::Man) {
+        return print_manual().map(|()| Verdict::Sound).map_err(|error| Failure::Local("printing the manual", error));
+    }
     interrupt::on_signals(&common.interrupted, INCOMPLETE)
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
-    let page = common.report.as_deref().map(Page::open).transpose()?;
+    let page = common.report.as_deref().map(OutputFile::open).transpose()?;
+    let log = common.histograms.as_deref().map(OutputFile::open).transpose()?;
     // Raise the limit to the hard limit. `scenario::run` checks that it is enough.
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);
     common.progress.start(scenario::planned(&command));
@@ -74,6 +87,24 @@ fn load(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure
     common.progress.end();
     let report = report?;
     report.print(common.json)?;
-    page.map_or(Ok(()), |page| page.write(&report))?;
-    Ok(report.verdict())
+    let page = page.map_or(Ok(()), |page| page.write(Ok(report.page().into_bytes())));
+    let log = log.map_or(Ok(()), |log| log.write(report.histogram_log()));
+    page.and(log).map(|()| report.verdict())
+}
+
+/// Prints the manual page, which refers to `--help` for each scenario's options.
+fn print_manual() -> std::io::Result<()> {
+    let scenarios =
+        Arguments::command().get_subcommands().filter(|it| !it.is_hide_set()).fold(String::new(), |text, it| {
+            format!("{text}{}: {}.\n\n", it.get_name(), it.get_about().unwrap_or_default())
+        });
+    let about = format!("Run `aep-load COMMAND --help` for a command's options. The commands are:\n\n{scenarios}");
+    let page = clap_mangen::Man::new(Arguments::command().long_about(about));
+    let out = &mut std::io::stdout();
+    page.render_title(out)?;
+    page.render_name_section(out)?;
+    page.render_synopsis_section(out)?;
+    page.render_description_section(out)?;
+    page.render_options_section(out)?;
+    page.render_extra_section(out)
 }

@@ -13,16 +13,33 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// Returns the total CPU time of these processes.
 pub(crate) fn cpu(pids: &[u32]) -> Duration {
-    pids.iter().map(|&pid| threads_cpu(pid).map_or_else(|| stat_cpu(pid), |threads| threads.values().sum())).sum()
+    let running = |threads: HashMap<u32, ThreadTime>| threads.values().map(|time| time.running).sum();
+    pids.iter().map(|&pid| threads(pid).map_or_else(|| stat_cpu(pid), running)).sum()
 }
 
-/// Returns the CPU time of each of this process's threads, by thread id.
-pub(crate) fn own_threads_cpu() -> HashMap<u32, Duration> {
-    threads_cpu(std::process::id()).unwrap_or_default()
+/// A thread's time on a CPU, and its time waiting for one.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ThreadTime {
+    pub(crate) running: Duration,
+    pub(crate) waiting: Duration,
 }
 
-pub(crate) fn this_thread_cpu() -> Duration {
-    thread_cpu(Path::new("/proc/thread-self")).unwrap_or_default()
+impl ThreadTime {
+    pub(crate) fn since(self, before: Self) -> Self {
+        Self {
+            running: self.running.saturating_sub(before.running),
+            waiting: self.waiting.saturating_sub(before.waiting),
+        }
+    }
+}
+
+/// Returns the times of each of this process's threads, by thread id.
+pub(crate) fn own_threads() -> HashMap<u32, ThreadTime> {
+    threads(std::process::id()).unwrap_or_default()
+}
+
+pub(crate) fn this_thread() -> ThreadTime {
+    thread_time(Path::new("/proc/thread-self")).unwrap_or_default()
 }
 
 /// Returns the total memory of these processes in bytes: PSS if available, or else RSS.
@@ -51,18 +68,19 @@ pub(crate) fn first_absent(pids: &[u32]) -> Option<u32> {
     pids.iter().copied().find(|pid| !Path::new(&format!("/proc/{pid}/stat")).exists())
 }
 
-fn threads_cpu(pid: u32) -> Option<HashMap<u32, Duration>> {
+fn threads(pid: u32) -> Option<HashMap<u32, ThreadTime>> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
-    let cpu: HashMap<u32, Duration> = threads
+    let times: HashMap<u32, ThreadTime> = threads
         .flatten()
-        .filter_map(|thread| Some((thread.file_name().to_str()?.parse().ok()?, thread_cpu(&thread.path())?)))
+        .filter_map(|thread| Some((thread.file_name().to_str()?.parse().ok()?, thread_time(&thread.path())?)))
         .collect();
-    (!cpu.is_empty()).then_some(cpu)
+    (!times.is_empty()).then_some(times)
 }
 
-fn thread_cpu(thread: &Path) -> Option<Duration> {
+fn thread_time(thread: &Path) -> Option<ThreadTime> {
     let account = fs::read_to_string(thread.join("schedstat")).ok()?;
-    account.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+    let mut times = account.split(' ').map(|field| field.parse().ok().map(Duration::from_nanos));
+    Some(ThreadTime { running: times.next()??, waiting: times.next()?? })
 }
 
 fn stat_cpu(pid: u32) -> Duration {

@@ -3,7 +3,7 @@
 //! A run consists of phases. The remaining time is extrapolated for the current phase, and taken from the planned
 //! durations for later ones.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -72,6 +72,11 @@ impl Progress {
         let passed = self.began.elapsed().as_secs_f64();
         self.bar.set_message(format!("{} left: {}", rounded(left), doing()));
         self.bar.set_position((passed / (passed + left.as_secs_f64()) * WHOLE as f64) as u64);
+    }
+
+    /// Prints a line to stderr, above the bar if it is shown.
+    pub(crate) fn print(&self, line: &str) {
+        let _unread = self.bar.suspend(|| writeln!(std::io::stderr(), "{line}"));
     }
 
     /// Removes the bar.

@@ -3,7 +3,7 @@
 //! A failure before anything is measured is returned as an error. A later one yields a partial report that is marked as
 //! incomplete.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,9 +15,11 @@ use super::event::replay::Replay;
 use super::event::trace::Trace;
 use super::event::{EventGenerator, EventSource};
 use super::failure::Failure;
-use super::process;
+use super::network::{Congestion, IdleNetwork};
+use super::process::{self, ThreadTime};
 use super::publishers::{Pace, Publishers};
 use super::report::{Report, shown};
+use super::schedule::{Schedule, p99};
 use super::shared::Shared;
 use super::span::{Span, Timeline};
 use super::target::Target;
@@ -34,6 +36,8 @@ pub(crate) struct Rig<'a> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) sessions: u32,
     common: &'a Common,
+    /// Measured before the first phase that has a schedule.
+    idle_network: OnceCell<IdleNetwork>,
     /// The failure that ended the run early.
     early_failure: RefCell<Option<Failure>>,
 }
@@ -45,13 +49,15 @@ struct PhaseProgress<'a>(&'a str, &'a dyn Fn() -> f64);
 #[derive(Debug)]
 struct CounterSnapshot {
     at: Instant,
+    date: SystemTime,
     sent: u64,
     delivered: u64,
     wire_bytes: u64,
     event_bytes: u64,
+    foreign_bytes: u64,
     excused: u64,
     server_cpu: Option<Duration>,
-    threads: HashMap<u32, Duration>,
+    threads: HashMap<u32, ThreadTime>,
 }
 
 impl CounterSnapshot {
@@ -73,7 +79,7 @@ impl<'a> Rig<'a> {
         load: &LoadArgs,
         consumers: Option<&ConsumerArgs>,
     ) -> Result<Self, Failure> {
-        let rig = Self::replaying(common, load.sessions_for(consumers)?, load.trace.clone())?;
+        let rig = Self::replaying(common, load.sessions_for(consumers, &common.session_prefix)?, load.trace.clone())?;
         if load.trace.is_some()
             && common.kind == Kind::Bare
             && consumers.is_some_and(|them| them.binding != Binding::Ws)
@@ -84,7 +90,7 @@ impl<'a> Rig<'a> {
     }
 
     fn replaying(common: &'a Common, sessions: u32, trace: Option<Arc<Trace>>) -> Result<Self, Failure> {
-        let target = Target::list(&common.target, common.kind)?.with_sources(&common.source, 0)?;
+        let target = Target::list(&common.target, common.kind, &common.source)?;
         if let Some(pid) = process::first_absent(&common.pid) {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }
@@ -93,9 +99,10 @@ impl<'a> Rig<'a> {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let run = (since.as_nanos() >> 10) as u32;
         let mut shared = Shared::new(run, sessions);
-        shared.replay = trace.map(|trace| Arc::new(Replay::new(trace, run, sessions)));
+        shared.session_prefix.clone_from(&common.session_prefix);
+        shared.replay = trace.map(|trace| Arc::new(Replay::new(trace, run, &common.session_prefix, sessions)));
         let (target, shared) = (Arc::new(target), Arc::new(shared));
-        Ok(Self { target, shared, sessions, common, early_failure: RefCell::default() })
+        Ok(Self { target, shared, sessions, common, idle_network: OnceCell::new(), early_failure: RefCell::default() })
     }
 
     /// Returns the server's memory use in bytes, if `--pid` was given.
@@ -183,17 +190,13 @@ impl<'a> Rig<'a> {
     }
 
     pub(crate) fn publishers(&self, load: &LoadArgs) -> Result<Publishers, Failure> {
-        let (size, kind, severity) = (load.pace.size, &load.event_type, load.severity.as_deref());
+        let attributes = load.attributes(&self.common.session_prefix);
         let source = match &self.shared.replay {
             Some(replay) => EventSource::Replayed(Arc::clone(replay)),
-            None => EventSource::Generated(EventGenerator::new(
-                self.shared.run,
-                self.sessions,
-                size,
-                kind,
-                severity,
-                &now(),
-            )),
+            None => {
+                let generator = EventGenerator::new(self.shared.run, self.sessions, load.pace.size, attributes, &now());
+                EventSource::Generated(generator)
+            }
         };
         self.publishers_for(source, load.pace.publishers, load.publish)
     }
@@ -210,21 +213,32 @@ impl<'a> Rig<'a> {
 
     /// Publishes without measuring, and waits for delivery.
     pub(crate) fn prepare(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> Result<(), Failure> {
-        let (_, ended) = self.run_phase(publishers, pace, doing);
+        let (_, ended) = self.run_phase(publishers, pace, doing, self.idle_network(pace));
         ended.map_or(Ok(()), Err)
     }
 
     /// Measures a publishing phase, until everything is delivered or progress stops.
     pub(crate) fn publish(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> Result<Span, Failure> {
+        let network = self.idle_network(pace);
         self.shared.measured_from.store(self.shared.now(), Ordering::SeqCst);
-        let (span, ended) = self.run_phase(publishers, pace, doing);
-        self.defer_failure(!publishers.response_times.is_empty(), ended)?;
+        let (span, ended) = self.run_phase(publishers, pace, doing, network);
+        self.defer_failure(!publishers.stats.response_times.seconds().is_empty(), ended)?;
         Ok(span)
     }
 
+    /// Returns the network's times without load, if `pace` has a schedule to compare them with.
+    fn idle_network(&self, pace: &Pace) -> Option<IdleNetwork> {
+        pace.is_scheduled().then(|| *self.idle_network.get_or_init(|| IdleNetwork::measure(&self.target)))
+    }
+
     /// Runs a publishing phase. Also returns the failure that ended it, if any.
-    fn run_phase(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> (Span, Option<Failure>) {
-        publishers.reset();
+    fn run_phase(
+        &self,
+        publishers: &mut Publishers,
+        pace: &Pace,
+        doing: &str,
+        network: Option<IdleNetwork>,
+    ) -> (Span, Option<Failure>) {
         let before = self.snapshot();
         let mut timeline = self.timeline(&before);
         let published = || {
@@ -233,12 +247,15 @@ impl<'a> Rig<'a> {
         };
         // A phase limited only by its event count has no planned duration.
         self.common.progress.next(if pace.duration == Duration::MAX { Duration::ZERO } else { pace.duration });
-        let failed = AtomicBool::new(false);
-        let (published, cpu) = std::thread::scope(|scope| {
+        let (failed, done) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (target, shared, is_done) = (&*self.target, &*self.shared, &done);
+        let round_trip = network.unwrap_or_default().round_trip;
+        let (published, publisher_time, congestion) = std::thread::scope(|scope| {
+            let watcher = network.map(|idle| scope.spawn(move || Congestion::watch(target, idle, shared, is_done)));
             let publishing = scope.spawn(|| {
-                let published = publishers.publish(pace);
+                let published = publishers.publish(pace, round_trip);
                 failed.store(published.is_err(), Ordering::SeqCst);
-                (published, process::this_thread_cpu())
+                (published, process::this_thread())
             });
             let watched = self.monitor(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
                 publishing.is_finished() && (self.shared.is_settled() || failed.load(Ordering::SeqCst))
@@ -246,15 +263,32 @@ impl<'a> Rig<'a> {
             if let Err(failure) = watched {
                 self.shared.fail(failure);
             }
-            publishing.join().unwrap_or_else(|_| {
+            let (published, time) = publishing.join().unwrap_or_else(|_| {
                 let died = std::io::Error::other("the thread panicked");
-                (Err(Failure::Local("the publishing thread", died)), Duration::ZERO)
-            })
+                (Err(Failure::Local("the publishing thread", died)), ThreadTime::default())
+            });
+            done.store(true, Ordering::SeqCst);
+            let congestion = watcher.and_then(|watcher| {
+                watcher.thread().unpark();
+                watcher.join().ok()
+            });
+            (published, time, congestion)
         });
         // A consumer's failure also stops publishing, so it takes precedence.
         let ended = self.shared.take_failure().or(published.err());
         let ended = ended.or_else(|| self.shared.is_publishing_stopped().then_some(Failure::Interrupted));
-        (self.span(&before, Some(cpu), timeline), ended)
+        let mut span = self.span(&before, Some(publisher_time), timeline);
+        span.schedule = congestion.map(|congestion| Schedule {
+            not_sent: publishers.stats.not_sent,
+            is_stalled: ended.is_some() || span.excused > 0 || !self.shared.is_settled(),
+            is_interrupted: matches!(ended, Some(Failure::Interrupted)),
+            generator_limit: None,
+            send_delay: p99(&publishers.stats.send_delay),
+            runnable: span.runnable,
+            round_trip,
+            congestion,
+        });
+        (span, ended)
     }
 
     /// Measures an idle phase of this duration.
@@ -272,7 +306,7 @@ impl<'a> Rig<'a> {
             {
                 break Some(failure);
             }
-            if self.is_interrupted() {
+            if self.common.is_interrupted() {
                 break Some(Failure::Interrupted);
             }
             if let Some(failure) = self.all_disconnected() {
@@ -333,10 +367,6 @@ impl<'a> Rig<'a> {
         all.then(|| Failure::Stuck("the server ended every connection".into()))
     }
 
-    fn is_interrupted(&self) -> bool {
-        self.common.interrupted.load(Ordering::SeqCst)
-    }
-
     /// Waits until `done`, or until there is no progress for twice `--patience`. After an interrupt, fails once `grace`
     /// has passed.
     fn monitor(
@@ -350,7 +380,7 @@ impl<'a> Rig<'a> {
         let mut interrupted = None;
         while !done() {
             self.monitor_once(timeline, doing, TICK)?;
-            if self.is_interrupted() {
+            if self.common.is_interrupted() {
                 self.shared.stop_publishing();
                 if interrupted.get_or_insert_with(Instant::now).elapsed() >= grace {
                     return Err(Failure::Interrupted);
@@ -379,7 +409,7 @@ impl<'a> Rig<'a> {
         {
             return Err(failure);
         }
-        timeline.sample(&self.shared);
+        timeline.sample(self.shared.sent.load(Ordering::Relaxed), self.shared.delivered.load(Ordering::Relaxed));
         let PhaseProgress(doing, share) = doing;
         self.common.progress.update(share(), || {
             let count = |count: &AtomicU64| shown(count.load(Ordering::Relaxed) as f64);
@@ -390,9 +420,9 @@ impl<'a> Rig<'a> {
         Ok(())
     }
 
-    fn progress_counters(&self) -> [u64; 5] {
-        let Shared { delivered, unsettled, sent, open, scheduled_waits, .. } = &*self.shared;
-        [delivered, unsettled, sent, open, scheduled_waits].map(|count| count.load(Ordering::Relaxed))
+    fn progress_counters(&self) -> [u64; 6] {
+        let Shared { delivered, unsettled, sent, answered, open, scheduled_waits, .. } = &*self.shared;
+        [delivered, unsettled, sent, answered, open, scheduled_waits].map(|count| count.load(Ordering::Relaxed))
     }
 
     fn consumer_threads(&self) -> usize {
@@ -402,13 +432,15 @@ impl<'a> Rig<'a> {
     fn snapshot(&self) -> CounterSnapshot {
         CounterSnapshot {
             at: Instant::now(),
+            date: SystemTime::now(),
             sent: self.shared.sent.load(Ordering::SeqCst),
             delivered: self.shared.delivered.load(Ordering::SeqCst),
             wire_bytes: self.shared.wire_bytes.load(Ordering::SeqCst),
             event_bytes: self.shared.event_bytes.load(Ordering::SeqCst),
+            foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst),
             excused: self.shared.excused.load(Ordering::SeqCst),
             server_cpu: (!self.common.pid.is_empty()).then(|| process::cpu(&self.common.pid)),
-            threads: process::own_threads_cpu(),
+            threads: process::own_threads(),
         }
     }
 
@@ -417,26 +449,30 @@ impl<'a> Rig<'a> {
         Timeline::new(&self.common.pid, before.at, before.sent, before.delivered, cpu)
     }
 
-    fn span(&self, before: &CounterSnapshot, publisher: Option<Duration>, timeline: Timeline<'_>) -> Span {
+    fn span(&self, before: &CounterSnapshot, publisher: Option<ThreadTime>, timeline: Timeline<'_>) -> Span {
         let seconds = before.at.elapsed().as_secs_f64();
         let server_cpu = before.server_cpu.map(|cpu| process::cpu(&self.common.pid).saturating_sub(cpu));
-        let threads: Vec<f64> = process::own_threads_cpu()
+        let threads: Vec<ThreadTime> = process::own_threads()
             .into_iter()
-            .map(|(thread, cpu)| cpu.saturating_sub(before.threads.get(&thread).copied().unwrap_or_default()))
+            .map(|(thread, time)| time.since(before.threads.get(&thread).copied().unwrap_or_default()))
             .chain(publisher)
-            .map(|cpu| cpu.as_secs_f64() / seconds)
             .collect();
+        let share = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64() / seconds;
         Span {
+            began: Some(before.date),
             seconds,
             sent: self.shared.sent.load(Ordering::SeqCst) - before.sent,
             delivered: self.shared.delivered.load(Ordering::SeqCst) - before.delivered,
             wire_bytes: self.shared.wire_bytes.load(Ordering::SeqCst) - before.wire_bytes,
             event_bytes: self.shared.event_bytes.load(Ordering::SeqCst) - before.event_bytes,
+            foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst) - before.foreign_bytes,
             excused: self.shared.excused.load(Ordering::SeqCst) - before.excused,
             server_cpu,
-            busiest_thread: threads.iter().copied().fold(0.0, f64::max),
-            generator: threads.iter().sum::<f64>() / processors() as f64,
+            busiest_thread: share(threads.iter().map(|time| time.running).max()),
+            runnable: share(threads.iter().map(|time| time.running + time.waiting).max()),
+            generator: share(Some(threads.iter().map(|time| time.running).sum())) / processors() as f64,
             timeline: timeline.slices,
+            schedule: None,
         }
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct Shared {
     origin: Instant,
     /// The run's id.
     pub(crate) run: u32,
+    /// The start of every session's name.
+    pub(crate) session_prefix: String,
     /// Set if the run replays a trace.
     pub(crate) replay: Option<Arc<Replay>>,
     /// Per session: events sent, plus [`FOLLOWER`] for each consumer that reads them. Both are in one word, so that a
@@ -36,6 +38,8 @@ pub(crate) struct Shared {
     pub(crate) wire_bytes: AtomicU64,
     /// Bytes of the events that were delivered, before framing and compression.
     pub(crate) event_bytes: AtomicU64,
+    /// Bytes of the events that consumers received from other publishers.
+    pub(crate) foreign_bytes: AtomicU64,
     /// The part of `delivered` that a `dropped` or `gap` notice accounted for, rather than a received event.
     pub(crate) excused: AtomicU64,
     /// Incremented while publishers wait for their schedule, so that a long pause does not count as a stall.
@@ -48,6 +52,8 @@ pub(crate) struct Shared {
     pub(crate) unsettled: AtomicU64,
     /// Events sent.
     pub(crate) sent: AtomicU64,
+    /// Events that the server has accepted.
+    pub(crate) answered: AtomicU64,
     /// Consumers subscribed.
     pub(crate) open: AtomicU64,
     /// Connections the server ended.
@@ -69,16 +75,19 @@ impl Shared {
         Self {
             origin: Instant::now(),
             run,
+            session_prefix: String::new(),
             replay: None,
             sessions: (0..sessions).map(|_| AtomicU64::new(0)).collect(),
             wire_bytes: AtomicU64::new(0),
             event_bytes: AtomicU64::new(0),
+            foreign_bytes: AtomicU64::new(0),
             excused: AtomicU64::new(0),
             scheduled_waits: AtomicU64::new(0),
             due: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
             unsettled: AtomicU64::new(0),
             sent: AtomicU64::new(0),
+            answered: AtomicU64::new(0),
             open: AtomicU64::new(0),
             ended: AtomicU64::new(0),
             measured_from: AtomicU64::new(u64::MAX),
@@ -103,7 +112,10 @@ impl Shared {
 
     /// Returns the name under which a session is published.
     pub(crate) fn session_name(&self, session: u32) -> String {
-        self.replay.as_ref().map_or_else(|| session_name(self.run, session), |replay| replay.name(session).to_owned())
+        match &self.replay {
+            Some(replay) => replay.name(session).to_owned(),
+            None => format!("{}{}", self.session_prefix, session_name(self.run, session)),
+        }
     }
 
     /// Returns the number of events sent in each session.

@@ -3,13 +3,12 @@
 //! A phase is sampled in slices. To estimate a figure's variation, the slices are assigned round-robin to [`PARTS`]
 //! parts, so that each part covers the whole phase, and the figure is computed for each part.
 
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use hdrhistogram::Histogram;
 
 use super::process;
-use super::shared::Shared;
+use super::schedule::Schedule;
 
 /// The sampling interval.
 pub(crate) const SLICE: Duration = Duration::from_millis(250);
@@ -64,6 +63,7 @@ impl Slice {
 /// The totals and timeline of one phase.
 #[derive(Debug, Default)]
 pub(crate) struct Span {
+    pub(crate) began: Option<SystemTime>,
     pub(crate) seconds: f64,
     /// Events sent.
     pub(crate) sent: u64,
@@ -73,15 +73,21 @@ pub(crate) struct Span {
     pub(crate) wire_bytes: u64,
     /// Bytes of the delivered events, before framing and compression.
     pub(crate) event_bytes: u64,
+    /// Bytes of the events that came from other publishers.
+    pub(crate) foreign_bytes: u64,
     /// The part of `delivered` that a `dropped` or `gap` notice accounted for, rather than a received event.
     pub(crate) excused: u64,
     /// The server's CPU time, if `--pid` was given.
     pub(crate) server_cpu: Option<Duration>,
     /// The CPU use of the generator's busiest thread, as a fraction of one CPU.
     pub(crate) busiest_thread: f64,
+    /// The largest fraction of the time in which one of the generator's threads ran or waited for a CPU.
+    pub(crate) runnable: f64,
     /// The generator's CPU use, as a fraction of all available CPUs.
     pub(crate) generator: f64,
     pub(crate) timeline: Vec<Slice>,
+    /// Set if events were due at set times.
+    pub(crate) schedule: Option<Schedule>,
 }
 
 impl Span {
@@ -103,6 +109,27 @@ impl Span {
             }
         }
         parts
+    }
+
+    /// Returns the events sent and the deliveries made in each second. A slice that spans two seconds is divided
+    /// between them in proportion.
+    pub(crate) fn counts_by_second(&self) -> Vec<[u64; 2]> {
+        let mut totals = vec![(0.0, [0.0; 2])];
+        let mut sums = [0.0; 2];
+        for slice in &self.timeline {
+            sums = [sums[0] + slice.sent as f64, sums[1] + slice.delivered as f64];
+            totals.push((slice.at, sums));
+        }
+        let whole = [self.sent, self.delivered];
+        totals.push((self.seconds, whole.map(|count| count as f64)));
+        let total_at = |second: u64| {
+            let after = totals.partition_point(|(at, _)| *at <= second as f64);
+            let Some(&[(from, before), (to, then)]) = totals.get(after - 1..=after) else { return whole };
+            let share = (second as f64 - from) / (to - from);
+            [0, 1].map(|which| (before[which] + (then[which] - before[which]) * share).round() as u64)
+        };
+        let count = |second| [0, 1].map(|which| total_at(second + 1)[which].saturating_sub(total_at(second)[which]));
+        (0..self.seconds.ceil() as u64).map(count).collect()
     }
 
     /// Returns a figure's range over the parts.
@@ -127,14 +154,13 @@ impl<'a> Timeline<'a> {
         Self { pids, start, last: (start, sent, delivered, cpu), slices: Vec::new() }
     }
 
-    /// Records a slice if `SLICE` has passed since the last one.
-    pub(crate) fn sample(&mut self, shared: &Shared) {
+    /// Records a slice if `SLICE` has passed since the last one, given the counters' current values.
+    pub(crate) fn sample(&mut self, sent_now: u64, delivered_now: u64) {
         let (then, sent, delivered, cpu) = self.last;
         let passed = then.elapsed();
         if passed < SLICE {
             return;
         }
-        let (sent_now, delivered_now) = (shared.sent.load(Ordering::Relaxed), shared.delivered.load(Ordering::Relaxed));
         self.last = (then + passed, sent_now, delivered_now, process::cpu(self.pids));
         self.slices.push(Slice {
             at: self.start.elapsed().as_secs_f64(),
@@ -164,6 +190,15 @@ mod tests {
         assert_eq!(sent, [40, 20, 10, 10, 10]);
         assert_eq!(span.spread(Slice::events_per_s), Some(Spread { least: 20.0, greatest: 40.0 }));
         assert_eq!(span.spread(Slice::cpu_us_per_event), Some(Spread { least: 3.0, greatest: 6.0 }));
+    }
+
+    #[test]
+    fn the_seconds_add_up_to_the_totals_and_show_a_stall() {
+        let slice = |at, sent| Slice { at, sent, delivered: 2 * sent, ..Slice::default() };
+        let timeline = vec![slice(0.6, 60), slice(1.2, 60), slice(3.1, 0)];
+        let span = Span { seconds: 3.2, sent: 130, delivered: 260, timeline, ..Span::default() };
+        assert_eq!(span.counts_by_second(), [[100, 200], [20, 40], [0, 0], [10, 20]]);
+        assert!(Span::default().counts_by_second().is_empty());
     }
 
     #[test]

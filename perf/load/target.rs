@@ -2,13 +2,15 @@
 
 use std::collections::HashMap;
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, TcpStream, ToSocketAddrs as _};
+use std::net::{IpAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aep_relay::base::listen_address::{ListenAddress, unix_path};
+use rustix::io::Errno;
+use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::arguments::{Kind, Publishing};
 use super::check::Follows;
@@ -18,10 +20,10 @@ use super::decode::http::HeadReader;
 use super::decode::nats::Nats;
 use super::decode::websocket::{WebSocket, push_text};
 use super::event::session::publishing_session;
-use super::event::session_name;
 use super::failure::Failure;
 use super::sources::Sources;
 use super::transport::{TlsClient, Transport};
+use super::url::ServerUrl;
 
 /// The timeout for blocking connects and reads.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,9 +41,11 @@ pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) address: ListenAddress,
     pub(crate) tls: Option<TlsClient>,
-    pub(crate) sources: Sources,
-    /// `host:port` as given, or `localhost` for a Unix socket.
+    sources: Sources,
+    /// The host and port as given, or `localhost` for a Unix socket.
     authority: String,
+    /// Precedes the path of every request.
+    base_path: String,
     token: Option<String>,
     /// The remaining servers, if `--target` lists several.
     others: Vec<Self>,
@@ -79,21 +83,14 @@ pub(crate) struct CursorRequest {
 
 impl Target {
     /// Parses a `--target` that may be a comma-separated list. A Unix socket path is never split.
-    pub(crate) fn list(urls: &str, kind: Kind) -> Result<Self, Failure> {
+    pub(crate) fn list(urls: &str, kind: Kind, sources: &[IpAddr]) -> Result<Self, Failure> {
         match urls.split_once(',') {
             Some((first, rest)) if kind != Kind::Sessions && unix_path(urls).is_none() => {
-                let others = rest.split(',').map(|url| Self::new(url.trim(), kind)).collect::<Result<_, _>>()?;
-                Ok(Self { others, ..Self::new(first.trim(), kind)? })
+                let others = rest.split(',').map(|url| Self::new(url.trim(), kind, sources, 0));
+                Ok(Self { others: others.collect::<Result<_, _>>()?, ..Self::new(first.trim(), kind, sources, 0)? })
             }
-            _ => Self::new(urls, kind),
+            _ => Self::new(urls, kind, sources, 0),
         }
-    }
-
-    /// Makes connections start from `addresses`, in rotation from index `first`.
-    pub(crate) fn with_sources(mut self, addresses: &[IpAddr], first: usize) -> Result<Self, Failure> {
-        self.sources = Sources::new(addresses, &self.address, first)?;
-        let others = self.others.into_iter().map(|other| other.with_sources(addresses, first));
-        Ok(Self { others: others.collect::<Result<_, _>>()?, ..self })
     }
 
     /// Returns all listed servers, starting with this one.
@@ -111,48 +108,27 @@ impl Target {
         self.assigned.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Parses the address of one server. The token comes from `AEP_TOKEN`.
-    pub(crate) fn new(url: &str, kind: Kind) -> Result<Self, Failure> {
+    /// Parses the address of one server. Connections start from `sources`, in rotation from index `first_source`. The
+    /// token comes from `AEP_TOKEN`.
+    pub(crate) fn new(url: &str, kind: Kind, sources: &[IpAddr], first_source: usize) -> Result<Self, Failure> {
         let usage = |what: String| Failure::Usage(format!("--target: {what}"));
-        let token = std::env::var("AEP_TOKEN").ok().filter(|token| !token.is_empty());
-        if let Some(path) = unix_path(url) {
-            return Ok(Self {
-                kind,
-                address: ListenAddress::Unix(path.into()),
-                tls: None,
-                authority: "localhost".to_owned(),
-                token,
-                sources: Sources::default(),
-                others: Vec::new(),
-                assigned: AtomicUsize::new(0),
-            });
-        }
-        if url.contains(',') {
-            return Err(usage("this scenario tests a single server; give one URL".into()));
-        }
-        let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
-        let is_secure = matches!(scheme, "https" | "wss");
-        let mut authority = rest.trim_end_matches('/').to_owned();
-        if authority.contains('/') || !(is_secure || matches!(scheme, "http" | "ws" | "nats")) {
-            return Err(usage(format!("{url} is not http://HOST:PORT, https://HOST:PORT or unix:/PATH")));
-        }
-        if is_secure && (!authority.contains(':') || authority.ends_with(']')) {
-            authority.push_str(":443");
-        }
-        let host = authority.rsplit_once(':').map_or("", |(host, _)| host);
-        let tls = is_secure.then(|| TlsClient::new(host)).transpose().map_err(usage)?;
-        let address = authority
-            .to_socket_addrs()
-            .map_err(|error| usage(format!("cannot resolve {url} as http://HOST:PORT: {error}")))?
-            .next()
-            .ok_or_else(|| usage(format!("{url} does not resolve to an IP address")))?;
+        let (address, tls, authority, base_path) = match unix_path(url) {
+            Some(path) => (ListenAddress::Unix(path.into()), None, "localhost".to_owned(), String::new()),
+            None if url.contains(',') => return Err(usage("this scenario tests a single server; give one URL".into())),
+            None => {
+                let url = ServerUrl::parse(url).map_err(usage)?;
+                let tls = url.is_secure.then(|| TlsClient::new(&url.host)).transpose().map_err(usage)?;
+                (url.resolve(sources).map_err(usage)?.into(), tls, url.authority, url.base_path)
+            }
+        };
         Ok(Self {
             kind,
-            address: address.into(),
+            sources: Sources::new(sources, &address, first_source)?,
+            address,
             tls,
             authority,
-            token,
-            sources: Sources::default(),
+            base_path,
+            token: std::env::var("AEP_TOKEN").ok().filter(|token| !token.is_empty()),
             others: Vec::new(),
             assigned: AtomicUsize::new(0),
         })
@@ -160,9 +136,13 @@ impl Target {
 
     /// Opens a blocking connection.
     pub(crate) fn connect(&self) -> Result<TcpStream, Failure> {
+        self.connect_within(PREFLIGHT_TIMEOUT)
+    }
+
+    pub(crate) fn connect_within(&self, timeout: Duration) -> Result<TcpStream, Failure> {
         let connected = match &self.address {
             ListenAddress::Inet(address) => self.sources.socket(*address).and_then(|socket| {
-                socket.connect_timeout(&(*address).into(), PREFLIGHT_TIMEOUT)?;
+                socket.connect_timeout(&(*address).into(), timeout)?;
                 socket.set_tcp_nodelay(true)?;
                 Ok(socket.into())
             }),
@@ -170,6 +150,28 @@ impl Target {
             ListenAddress::Unix(path) => UnixStream::connect(path).map(|stream| OwnedFd::from(stream).into()),
         };
         connected.map_err(|error| self.connection_failure(error))
+    }
+
+    /// Starts a non-blocking connection, with a receive buffer of `receive_bytes` if that is given.
+    pub(crate) fn start_connecting(&self, receive_bytes: Option<usize>) -> io::Result<mio::net::TcpStream> {
+        let (socket, server) = match &self.address {
+            ListenAddress::Inet(address) => (self.sources.socket(*address)?, SockAddr::from(*address)),
+            ListenAddress::Unix(path) => (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?),
+        };
+        if let Some(bytes) = receive_bytes {
+            // The SYN advertises the window, so set the buffer size before connecting.
+            socket.set_recv_buffer_size(bytes)?;
+        }
+        // A Unix socket connects at once, or must block until the accept backlog has space.
+        socket.set_nonblocking(!server.is_unix())?;
+        match socket.connect(&server) {
+            Err(error) if error.raw_os_error() != Some(Errno::INPROGRESS.raw_os_error()) => return Err(error),
+            _ => socket.set_nonblocking(true)?,
+        }
+        if !server.is_unix() {
+            socket.set_tcp_nodelay(true)?;
+        }
+        Ok(mio::net::TcpStream::from_std(socket.into()))
     }
 
     pub(crate) fn connection_failure(&self, error: io::Error) -> Failure {
@@ -205,6 +207,18 @@ impl Target {
             }
         }
         Ok(())
+    }
+
+    /// Returns how long the server takes to answer `GET /healthz` on an open connection, if it has that route.
+    pub(crate) fn health_check_time(&self) -> Option<Duration> {
+        if matches!(self.kind, Kind::Nchan | Kind::Nats) {
+            return None;
+        }
+        let mut stream = self.blocking_transport().ok()?;
+        stream.handshake().ok()?;
+        let began = Instant::now();
+        stream.write_all(&self.request("GET", "/healthz", "Connection: close\r\n")).ok()?;
+        stream.read_exact(&mut [0]).ok().map(|()| began.elapsed())
     }
 
     /// Makes the reference relay confirm new SSE subscriptions. Does nothing for other servers.
@@ -333,11 +347,17 @@ impl Target {
         self.exchange(request, &self.request("GET", path, "Connection: close\r\n"), expected)
     }
 
+    fn blocking_transport(&self) -> Result<Transport<TcpStream>, Failure> {
+        let stream = self.connect()?;
+        let transport = stream.set_read_timeout(Some(PREFLIGHT_TIMEOUT));
+        transport
+            .and_then(|()| Transport::new(stream, self.tls.as_ref()))
+            .map_err(|error| self.connection_failure(error))
+    }
+
     fn exchange(&self, request: &'static str, bytes: &[u8], expected: &str) -> Result<String, Failure> {
         let absent = |error| self.connection_failure(error);
-        let stream = self.connect()?;
-        stream.set_read_timeout(Some(PREFLIGHT_TIMEOUT)).map_err(absent)?;
-        let mut stream = Transport::new(stream, self.tls.as_ref()).map_err(absent)?;
+        let mut stream = self.blocking_transport()?;
         stream.write_all(bytes).map_err(absent)?;
         let mut answer = Vec::new();
         stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer).map_err(absent)?;
@@ -358,7 +378,8 @@ impl Target {
 
     fn request(&self, method: &str, path: &str, headers: &str) -> Vec<u8> {
         let token = self.token.as_ref().map_or(String::new(), |token| format!("Authorization: Bearer {token}\r\n"));
-        format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n{token}{headers}\r\n", self.authority).into_bytes()
+        let Self { authority, base_path, .. } = self;
+        format!("{method} {base_path}{path} HTTP/1.1\r\nHost: {authority}\r\n{token}{headers}\r\n").into_bytes()
     }
 
     /// Returns a consumer's initial request and its decoder.
@@ -422,8 +443,8 @@ impl Target {
         match (self.kind, publishing) {
             (Kind::Nats, _) => {
                 for event in events {
-                    let name = session_name(run, event.session);
-                    out.extend_from_slice(format!("PUB load.{name} {}\r\n", event.text.len()).as_bytes());
+                    let command = format!("PUB load.{run:08x}.{} {}\r\n", event.session, event.text.len());
+                    out.extend_from_slice(command.as_bytes());
                     out.extend_from_slice(&event.text);
                     out.extend_from_slice(b"\r\n");
                 }
@@ -502,13 +523,13 @@ impl Target {
     }
 
     fn nats_consumer(&self, subscription: &Subscription<'_>) -> Vec<u8> {
-        let follows = subscription.follows;
+        let Subscription { follows, run, .. } = *subscription;
         let mut then = String::new();
         if follows.count == follows.of {
-            then.push_str("SUB load.> 1\r\n");
+            then.push_str(&format!("SUB load.{run:08x}.> 1\r\n"));
         } else {
             for (index, session) in follows.sessions().enumerate() {
-                then.push_str(&format!("SUB load.{} {index}\r\n", session_name(subscription.run, session)));
+                then.push_str(&format!("SUB load.{run:08x}.{session} {index}\r\n"));
             }
         }
         then.push_str("PING\r\n");
@@ -597,9 +618,10 @@ fn percent_encoded(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::event::session_name;
 
     fn target(kind: Kind) -> Target {
-        let mut target = Target::new("http://127.0.0.1:1", kind).unwrap();
+        let mut target = Target::new("http://127.0.0.1:1", kind, &[], 0).unwrap();
         target.token = None;
         target
     }
@@ -648,14 +670,7 @@ mod tests {
         assert_eq!(target(Kind::Nchan).push_batch(&mut out, Publishing::Http, 1, &events), 2);
         let mut out = Vec::new();
         assert_eq!(target(Kind::Nats).push_batch(&mut out, Publishing::Http, 1, &events), 1);
-        let first = "PUB load.load-00000001-0 2\r\n{}\r\n";
+        let first = "PUB load.00000001.0 2\r\n{}\r\n";
         assert!(String::from_utf8(out).unwrap().starts_with(first));
-    }
-
-    #[test]
-    fn invalid_targets_are_rejected() {
-        for bad in ["http://127.0.0.1:1/path", "ftp:", ""] {
-            assert!(Target::new(bad, Kind::Aep).is_err(), "{bad:?}");
-        }
     }
 }

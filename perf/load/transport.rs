@@ -39,7 +39,7 @@ impl TlsClient {
             .with_no_client_auth();
         // Each connection stands for a different client, so each makes a full handshake.
         config.resumption = Resumption::disabled();
-        let name = host.trim_matches(['[', ']']).to_owned().try_into().map_err(|error| format!("{host}: {error}"))?;
+        let name = host.to_owned().try_into().map_err(|error| format!("{host}: {error}"))?;
         Ok(Self { config: Arc::new(config), name })
     }
 }
@@ -65,8 +65,19 @@ impl<S> Transport<S> {
         std::mem::take(&mut self.received)
     }
 
+    pub(crate) fn is_handshaking(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
+    }
+
     pub(crate) const fn socket(&self) -> &S {
         &self.socket
+    }
+}
+
+impl<S: Read + Write> Transport<S> {
+    /// Completes the TLS handshake, if there is one, on a blocking socket.
+    pub(crate) fn handshake(&mut self) -> io::Result<()> {
+        self.tls.as_mut().map_or(Ok(()), |tls| tls.complete_io(&mut self.socket).map(drop))
     }
 }
 

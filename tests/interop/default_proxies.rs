@@ -31,7 +31,7 @@ impl DefaultProxy {
         })
     }
 
-    fn traefik(relay: &Relay) -> Self {
+    pub fn traefik(relay: &Relay) -> Self {
         let proxy = Self::start("traefik", |directory, address| {
             let routes = format!(
                 "[http.routers.relay]\nrule = 'PathPrefix(`/`)'\nservice = 'relay'\n\

@@ -35,6 +35,8 @@ mod hang;
 mod hooks;
 #[cfg(all(feature = "client", feature = "cluster"))]
 mod kubernetes;
+#[cfg(all(feature = "client", feature = "load"))]
+mod load;
 #[cfg(feature = "client")]
 mod namespace;
 #[cfg(feature = "client")]

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use mio::net::TcpStream;
 use mio::{Registry, Token};
 
 use super::stream_check::StreamCheck;
@@ -18,7 +19,8 @@ use crate::load::decode::Labels;
 use crate::load::event::session::{EventKey, SessionWorkload};
 use crate::load::event::{EventVerifier, Received};
 use crate::load::failure::Failure;
-use crate::load::publishers::publisher::{Publisher, PublisherStatus};
+use crate::load::latencies::record;
+use crate::load::publishers::connection::{Batch, Connection, ConnectionError};
 use crate::load::shared::Shared;
 use crate::load::target::Target;
 
@@ -41,7 +43,7 @@ pub(super) struct Acknowledger {
 /// A session's connection for acknowledgements.
 #[derive(Debug)]
 struct AckConnection {
-    publisher: Publisher,
+    http: Connection,
     workload: Arc<SessionWorkload>,
     session: Arc<str>,
     /// Due but not yet sent.
@@ -63,10 +65,12 @@ impl Acknowledger {
             checks.push(StreamCheck::new(Arc::clone(&watched.workload), watched.acknowledges));
             let connect = || {
                 let token = Token(plans.len() + index);
-                let publisher =
-                    Publisher::connect(target, Publishing::Http, Vec::new(), registry, token, shared.now())?;
+                // Connecting one at a time keeps thousands of connections from overflowing the accept backlog.
+                let socket = target.connect()?;
+                socket.set_nonblocking(true).map_err(|error| target.connection_failure(error))?;
+                let http = Connection::new(target, Publishing::Http, TcpStream::from_std(socket), registry, token)?;
                 let (workload, session) = (watched.workload, watched.session);
-                Ok(AckConnection { publisher, workload, session, waiting: Vec::new(), posted: Vec::new() })
+                Ok(AckConnection { http, workload, session, waiting: Vec::new(), posted: Vec::new() })
             };
             connections.push(watched.acknowledges.then(connect).transpose()?);
         }
@@ -101,7 +105,7 @@ impl Acknowledger {
     }
 
     /// Sends the acknowledgements that are due. Call it after all consumers have read their input.
-    pub(super) fn acknowledge(&mut self) -> Result<(), Failure> {
+    pub(super) fn acknowledge(&mut self, registry: &Registry) -> Result<(), Failure> {
         let now = self.shared.now();
         let mut ready = Vec::new();
         while let Some((_, consumer, name)) = self.due.pop_front_if(|(at, ..)| *at <= now) {
@@ -115,7 +119,7 @@ impl Acknowledger {
             if let Some(check) = self.checks.get_mut(consumer) {
                 check.expire_settled(now);
             }
-            self.post(consumer, now)?;
+            self.post(consumer, now, registry)?;
         }
         Ok(())
     }
@@ -125,6 +129,7 @@ impl Acknowledger {
         &mut self,
         token: usize,
         closed: bool,
+        registry: &Registry,
         response_times: &mut Histogram<u64>,
     ) -> Result<(), Failure> {
         let (now, consumer) = (self.shared.now(), token - self.checks.len());
@@ -132,34 +137,29 @@ impl Acknowledger {
         else {
             return Ok(());
         };
-        match connection.publisher.on_ready(now, closed, response_times) {
-            PublisherStatus::Open => {}
-            PublisherStatus::Refused(status, answer) => {
-                return Err(self.target.refused("acknowledging", status, answer));
-            }
-            PublisherStatus::Ended(why) => {
-                return Err(Failure::Stuck(format!("the server ended a connection used for acknowledgements: {why}")));
-            }
-        }
-        if connection.publisher.is_ready() {
+        let on_answer = &mut |batch: Batch| record(response_times, now.saturating_sub(batch.due));
+        connection.http.on_ready(closed, registry, on_answer).map_err(|error| failure(&self.target, error))?;
+        if connection.http.in_flight() == 0 {
             let before = check.unsettled();
             connection.posted.drain(..).for_each(|name| check.on_acknowledged(name, now));
             update_unsettled(&self.shared, before, check.unsettled());
         }
-        self.post(consumer, now)
+        self.post(consumer, now, registry)
     }
 
     /// Sends a consumer's waiting acknowledgements, unless a request is in flight.
-    fn post(&mut self, consumer: usize, now: u64) -> Result<(), Failure> {
+    fn post(&mut self, consumer: usize, now: u64, registry: &Registry) -> Result<(), Failure> {
         let Some(Some(connection)) = self.connections.get_mut(consumer) else { return Ok(()) };
-        if !connection.publisher.is_ready() || connection.waiting.is_empty() {
+        if connection.http.in_flight() > 0 || connection.waiting.is_empty() {
             return Ok(());
         }
         connection.posted.extend(connection.waiting.drain(..connection.waiting.len().min(ACKS_MAX)));
         let acks: Vec<Vec<u8>> = connection.posted.iter().map(|name| connection.workload.ack(*name)).collect();
-        self.target.push_session_post(connection.publisher.out(), &connection.session, acks.iter().map(|ack| &ack[..]));
-        connection.publisher.on_sent(now, acks.len() as u64, 1, None);
-        connection.publisher.flush().map_err(|error| Failure::Local("sending acknowledgements", error))
+        let sent = connection.http.send(Batch { events: acks.len() as u64, due: now }, registry, |server, out| {
+            server.push_session_post(out, &connection.session, acks.iter().map(|ack| &ack[..]));
+            1
+        });
+        sent.map_err(|error| failure(&self.target, error))
     }
 
     /// Adds the outcomes to `seen`. An unsettled delivery is an error unless the run was interrupted.
@@ -170,6 +170,15 @@ impl Acknowledger {
                 seen.tally.damaged += check.unsettled();
                 self.shared.record_problem("some tracked deliveries were neither acknowledged nor dead-lettered");
             }
+        }
+    }
+}
+
+fn failure(target: &Target, error: ConnectionError) -> Failure {
+    match error {
+        ConnectionError::Refused(status, answer) => target.refused("acknowledging", status, answer),
+        ConnectionError::Ended(why) => {
+            Failure::Stuck(format!("the server ended a connection used for acknowledgements: {why}"))
         }
     }
 }

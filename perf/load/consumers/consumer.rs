@@ -1,6 +1,7 @@
 //! One consumer: its current connection, and its delivery checker, which persists across reconnects.
 
 use std::io::{self, Read as _};
+use std::time::Duration;
 
 use mio::{Registry, Token};
 
@@ -105,6 +106,13 @@ impl Consumer {
 
     pub(crate) fn disconnect(&mut self) {
         self.link = None;
+    }
+
+    /// Disconnects with a TCP reset, which frees the local port at once for the next run.
+    pub(crate) fn reset(&mut self) {
+        if let Some(link) = self.link.take() {
+            let _best_effort = socket2::SockRef::from(link.stream.socket()).set_linger(Some(Duration::ZERO));
+        }
     }
 
     /// Sends queued bytes, and passes received messages to `on`. If the server has `closed`, reads to the end.

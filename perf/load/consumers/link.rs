@@ -2,10 +2,8 @@
 
 use std::io::{self, Read as _, Write as _};
 
-use aep_relay::base::listen_address::ListenAddress;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
-use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::load::decode::{Decoder, MessageHandler};
 use crate::load::failure::Failure;
@@ -46,7 +44,7 @@ impl Link {
         registry: &Registry,
         token: Token,
     ) -> io::Result<Self> {
-        let mut stream = connect(target, stalls)?;
+        let mut stream = target.start_connecting(stalls.then_some(STALLED_RECEIVE_BYTES))?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
         let stream = Transport::new(stream, target.tls.as_ref())?;
         Ok(Self { stream, decoder, out, sent: 0, open: false })
@@ -106,27 +104,6 @@ impl Link {
         self.sent = 0;
         Ok(())
     }
-}
-
-fn connect(target: &Target, stalls: bool) -> io::Result<TcpStream> {
-    let (socket, server) = match &target.address {
-        ListenAddress::Inet(address) => (target.sources.socket(*address)?, SockAddr::from(*address)),
-        ListenAddress::Unix(path) => (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?),
-    };
-    if stalls {
-        // The SYN advertises the window, so set the buffer size before connecting.
-        socket.set_recv_buffer_size(STALLED_RECEIVE_BYTES)?;
-    }
-    // A Unix socket connects at once, or must block until the accept backlog has space.
-    socket.set_nonblocking(!server.is_unix())?;
-    match socket.connect(&server) {
-        Err(error) if error.raw_os_error() != Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => return Err(error),
-        _ => socket.set_nonblocking(true)?,
-    }
-    if !server.is_unix() {
-        socket.set_tcp_nodelay(true)?;
-    }
-    Ok(TcpStream::from_std(socket.into()))
 }
 
 /// Enables `TCP_QUICKACK`, the state that a connection reaches anyway after a short silence. Linux treats a client that

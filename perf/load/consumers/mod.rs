@@ -5,7 +5,6 @@
 mod acks;
 mod catch_up;
 mod consumer;
-mod latencies;
 mod link;
 mod stream_check;
 mod worker;
@@ -21,16 +20,20 @@ use hdrhistogram::Histogram;
 use super::arguments::{Binding, ConsumerArgs, Filter};
 use super::check::{Follows, Tally};
 use super::event::session::SessionWorkload;
+use super::event::source_name;
 use super::failure::Failure;
+use super::latencies::{Latencies, add_histogram};
 use super::shared::Shared;
 use super::span::nanoseconds;
 use super::target::Target;
 
 pub(crate) use catch_up::CatchUpStats;
-use latencies::Latencies;
 pub(crate) use link::{Link, LinkStatus};
 use stream_check::Outcomes;
 use worker::ConsumerWorker;
+
+/// A filter with this many session names fits in the URLs that proxies accept by default.
+const LISTED_SESSIONS_MAX: u32 = 64;
 
 /// The configuration of one consumer.
 #[derive(Debug, Clone)]
@@ -99,7 +102,7 @@ pub(crate) fn plans(arguments: &ConsumerArgs, shared: &Shared) -> Vec<Plan> {
 /// Plans the consumers with these numbers. A consumer's number decides its transport and its sessions.
 pub(crate) fn numbered_plans(arguments: &ConsumerArgs, shared: &Shared, numbers: Range<u32>) -> Vec<Plan> {
     let sessions = shared.session_count();
-    let everything: Arc<[String]> = Arc::new(["{}".to_owned()]);
+    let everything: Arc<[String]> = run_filter(shared);
     let plan = |index: u32| {
         let follows = match arguments.filter {
             Filter::All => Follows::all(sessions),
@@ -118,6 +121,17 @@ pub(crate) fn numbered_plans(arguments: &ConsumerArgs, shared: &Shared, numbers:
     numbers.map(plan).collect()
 }
 
+/// Returns a filter for all events of the run, which leaves out those of other publishers if a filter can.
+fn run_filter(shared: &Shared) -> Arc<[String]> {
+    let sessions = shared.session_count();
+    match shared.replay {
+        None => Arc::new([serde_json::json!({ "source": source_name(shared.run) }).to_string()]),
+        // Recorded events keep their source, so only their sessions tell them apart.
+        Some(_) if sessions <= LISTED_SESSIONS_MAX => session_filter((0..sessions).map(|it| shared.session_name(it))),
+        Some(_) => Arc::new(["{}".to_owned()]),
+    }
+}
+
 /// Plans `count` consumers whose filter matches no event.
 pub(crate) fn quiet_plans(arguments: &ConsumerArgs, shared: &Shared, count: u32) -> Vec<Plan> {
     let plan = |index: u32| {
@@ -129,7 +143,7 @@ pub(crate) fn quiet_plans(arguments: &ConsumerArgs, shared: &Shared, count: u32)
 
 /// Returns the name of a session in which nothing is published.
 fn unused_session(shared: &Shared, number: u32) -> String {
-    format!("unused-{:08x}-{number}", shared.run)
+    format!("{}unused-{:08x}-{number}", shared.session_prefix, shared.run)
 }
 
 fn session_filter(names: impl Iterator<Item = String>) -> Arc<[String]> {
@@ -142,7 +156,7 @@ pub(crate) struct ConsumerStats {
     pub(crate) tally: Tally,
     pub(crate) latency: Latencies,
     /// Nanoseconds from connecting to being subscribed.
-    pub(crate) opening: Histogram<u64>,
+    pub(crate) opening: Latencies,
     /// Deliberate disconnects.
     pub(crate) cuts: u64,
     /// Connections that the server agreed to compress, and connections for which it ignored the offer.
@@ -167,7 +181,7 @@ impl ConsumerStats {
         Self {
             tally: Tally::default(),
             latency: Latencies::new(),
-            opening: nanoseconds(),
+            opening: Latencies::new(),
             cuts: 0,
             compressed: 0,
             compression_declined: 0,
@@ -184,7 +198,7 @@ impl ConsumerStats {
     pub(crate) fn add(&mut self, other: &Self) {
         self.tally.add(&other.tally);
         self.latency.add(&other.latency);
-        add_histogram(&mut self.opening, &other.opening);
+        self.opening.add(&other.opening);
         self.cuts += other.cuts;
         self.gaps += other.gaps;
         self.compressed += other.compressed;
@@ -196,12 +210,6 @@ impl ConsumerStats {
         self.outcomes.add(&other.outcomes);
         add_histogram(&mut self.acknowledging, &other.acknowledging);
     }
-}
-
-fn add_histogram(sum: &mut Histogram<u64>, other: &Histogram<u64>) {
-    // The histograms resize automatically, so this cannot fail.
-    let added = sum.add(other);
-    debug_assert!(added.is_ok());
 }
 
 /// The running consumer threads.
@@ -241,10 +249,10 @@ impl Fleet {
     }
 
     /// Stops all consumers and returns their results.
-    pub(crate) fn finish(self) -> ConsumerStats {
+    pub(crate) fn finish(mut self) -> ConsumerStats {
         self.stop.store(true, Ordering::SeqCst);
         let mut seen = ConsumerStats::new();
-        for worker in self.workers {
+        for worker in std::mem::take(&mut self.workers) {
             match worker.join() {
                 Ok(share) => seen.add(&share),
                 Err(_) => {
@@ -253,5 +261,15 @@ impl Fleet {
             }
         }
         seen
+    }
+}
+
+impl Drop for Fleet {
+    /// Closes the connections of a run that has failed, so that they do not load the server during the next one.
+    fn drop(&mut self) {
+        if !self.workers.is_empty() {
+            self.shared.stop.store(true, Ordering::SeqCst);
+            self.workers.drain(..).for_each(|worker| drop(worker.join()));
+        }
     }
 }

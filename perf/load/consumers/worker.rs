@@ -14,6 +14,7 @@ use super::acks::Acknowledger;
 use super::catch_up::CatchUp;
 use super::consumer::Consumer;
 use super::{ConsumerStats, LinkStatus, Plan};
+use crate::load::arguments::Kind;
 use crate::load::decode::ServerMessage;
 use crate::load::event::{EventVerifier, Received};
 use crate::load::failure::Failure;
@@ -71,7 +72,8 @@ impl ConsumerWorker {
         plans: Vec<Plan>,
         ramp: Option<f64>,
     ) -> Result<Self, Failure> {
-        let reader = EventVerifier::new(shared.run).replaying(shared.replay.clone());
+        let reader =
+            EventVerifier::new(shared.run).with_prefix(&shared.session_prefix).replaying(shared.replay.clone());
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         Ok(Self {
             acknowledger: Acknowledger::open(&target, &shared, &plans, poll.registry())?,
@@ -104,7 +106,7 @@ impl ConsumerWorker {
             for event in &events {
                 self.on_ready(event.token().0, event.is_read_closed(), &mut buffer);
             }
-            if let Err(failure) = self.acknowledger.acknowledge() {
+            if let Err(failure) = self.acknowledger.acknowledge(self.poll.registry()) {
                 self.shared.fail(failure);
             }
         }
@@ -146,9 +148,9 @@ impl ConsumerWorker {
     }
 
     fn on_ready(&mut self, index: usize, closed: bool, buffer: &mut [u8]) {
-        let Self { consumers, shared, reader, acknowledger, seen, target, .. } = self;
+        let Self { consumers, shared, reader, acknowledger, seen, target, poll, .. } = self;
         let Some(consumer) = consumers.get_mut(index) else {
-            if let Err(failure) = acknowledger.on_ready(index, closed, &mut seen.acknowledging) {
+            if let Err(failure) = acknowledger.on_ready(index, closed, poll.registry(), &mut seen.acknowledging) {
                 shared.fail(failure);
             }
             return;
@@ -161,6 +163,10 @@ impl ConsumerWorker {
             ServerMessage::Event(event, labels) => {
                 let received = acknowledger.read(index, reader, event, labels.as_ref());
                 summary.events += u64::from(received != Received::Foreign);
+                // The session transport sends events of its own, which belong to this run.
+                if received == Received::Foreign && target.kind != Kind::Sessions {
+                    shared.foreign_bytes.fetch_add(event.len() as u64, Ordering::Relaxed);
+                }
                 match check.on_event(received) {
                     Ok(Some(mark)) => {
                         summary.delivered += 1;
@@ -222,9 +228,7 @@ impl ConsumerWorker {
         let first = !consumer.was_open;
         consumer.mark_open();
         self.opening = self.opening.saturating_sub(1);
-        // The histogram resizes automatically, so this cannot fail.
-        let recorded = self.seen.opening.record(now.saturating_sub(consumer.began));
-        debug_assert!(recorded.is_ok());
+        self.seen.opening.record(consumer.began, now.saturating_sub(consumer.began));
         self.seen.compressed += u64::from(consumer.is_compressed());
         self.seen.compression_declined += u64::from(consumer.plan.compress && !consumer.is_compressed());
         self.shared.open.fetch_add(u64::from(first), Ordering::SeqCst);
@@ -294,6 +298,7 @@ impl ConsumerWorker {
             } else if consumer.was_open {
                 self.seen.tally.add(&consumer.check.close(&published, consumer.is_mid_message()));
             }
+            consumer.reset();
         }
         self.seen
     }

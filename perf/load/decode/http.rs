@@ -46,6 +46,7 @@ impl Head {
                 .parse()
                 .map(Body::Length)
                 .map_err(|_| ProtocolError::new("the response has an invalid Content-Length")),
+            None if self.status == 204 => Ok(Body::Length(0)),
             None => Ok(Body::UntilClose),
         }
     }

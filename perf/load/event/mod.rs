@@ -82,6 +82,14 @@ impl EventSource {
     }
 }
 
+/// The attributes of generated events that the user chooses.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Attributes<'a> {
+    pub(crate) kind: &'a str,
+    pub(crate) severity: Option<&'a str>,
+    pub(crate) session_prefix: &'a str,
+}
+
 /// Generates the events of one run.
 #[derive(Debug)]
 pub(crate) struct EventGenerator {
@@ -95,8 +103,8 @@ pub(crate) struct EventGenerator {
 
 impl EventGenerator {
     /// Creates a generator for `sessions` sessions. Events are padded to `size` bytes, but never truncated.
-    pub(crate) fn new(run: u32, sessions: u32, size: usize, kind: &str, severity: Option<&str>, time: &str) -> Self {
-        Self::of(run, size, (0..sessions).map(|number| frame(run, number, kind, severity, time)).collect())
+    pub(crate) fn new(run: u32, sessions: u32, size: usize, attributes: Attributes<'_>, time: &str) -> Self {
+        Self::of(run, size, (0..sessions).map(|number| frame(run, number, attributes, time)).collect())
     }
 
     /// Creates a generator from each session's fixed text.
@@ -136,11 +144,13 @@ impl EventGenerator {
 }
 
 /// Builds the fixed text of a session's events.
-fn frame(run: u32, session: u32, kind: &str, severity: Option<&str>, time: &str) -> FixedText {
+fn frame(run: u32, session: u32, attributes: Attributes<'_>, time: &str) -> FixedText {
+    let Attributes { kind, severity, session_prefix } = attributes;
     let severity = severity.map_or(String::new(), |level| format!(",\"severity\":\"{level}\""));
     let after_id = format!(
-        "\",\"type\":\"{kind}\",\"time\":\"{time}\",\"source\":\"aep-load\",\"agent\":\"load\",\
-         \"session\":\"{}\",\"seq\":",
+        "\",\"type\":\"{kind}\",\"time\":\"{time}\",\"source\":\"{}\",\"agent\":\"load\",\
+         \"session\":\"{session_prefix}{}\",\"seq\":",
+        source_name(run),
         session_name(run, session)
     );
     [
@@ -152,8 +162,8 @@ fn frame(run: u32, session: u32, kind: &str, severity: Option<&str>, time: &str)
 }
 
 /// Returns the smallest `--size` that all events of such a run fit in.
-pub(crate) fn event_bytes_min(sessions: u32, kind: &str, severity: Option<&str>) -> usize {
-    unpadded_bytes(frame(0, sessions.saturating_sub(1), kind, severity, SOME_TIME))
+pub(crate) fn event_bytes_min(sessions: u32, attributes: Attributes<'_>) -> usize {
+    unpadded_bytes(frame(0, sessions.saturating_sub(1), attributes, SOME_TIME))
 }
 
 /// Returns the maximum length of an event without padding.
@@ -166,6 +176,11 @@ fn unpadded_bytes(frame: FixedText) -> usize {
 
 pub(crate) fn session_name(run: u32, session: u32) -> String {
     format!("load-{run:08x}-{session}")
+}
+
+/// Returns the `source` of a run's events, by which its consumers leave out those of other runs.
+pub(crate) fn source_name(run: u32) -> String {
+    format!("{run:08x}")
 }
 
 /// Verifies the events of one run.
@@ -220,6 +235,11 @@ impl EventVerifier {
             cached: vec![CachedEvent::default(); CACHED_EVENTS],
             replay: None,
         }
+    }
+
+    /// Expects session names that start with `prefix`.
+    pub(crate) fn with_prefix(self, prefix: &str) -> Self {
+        Self { session: format!("{prefix}{}", self.session), ..self }
     }
 
     /// Expects the events of `replay`, if there is one, instead of generated events.
@@ -351,8 +371,11 @@ fn decimal(digits: &mut [u8; 20], mut value: u64) -> &[u8] {
 mod tests {
     use super::*;
 
+    const PLAIN: Attributes<'_> = Attributes { kind: "tool.output", severity: None, session_prefix: "" };
+
     fn event(size: usize, seq: u64) -> Vec<u8> {
-        let generator = EventGenerator::new(0xfeed, 3, size, "tool.output", Some("notice"), "2026-01-01T00:00:00Z");
+        let attributes = Attributes { severity: Some("notice"), ..PLAIN };
+        let generator = EventGenerator::new(0xfeed, 3, size, attributes, "2026-01-01T00:00:00Z");
         let mut out = b"before".to_vec();
         generator.write(&mut out, 2, seq, 123_456_789);
         out.split_off("before".len())
@@ -449,8 +472,8 @@ mod tests {
 
     #[test]
     fn minimum_size_fits_the_longest_seq() {
-        let least = event_bytes_min(12, "tool.output", None);
-        let generator = EventGenerator::new(u32::MAX, 12, least, "tool.output", None, SOME_TIME);
+        let least = event_bytes_min(12, PLAIN);
+        let generator = EventGenerator::new(u32::MAX, 12, least, PLAIN, SOME_TIME);
         for (session, seq) in [(0, 1), (11, 1), (11, LONGEST_SEQ)] {
             let mut event = Vec::new();
             generator.write(&mut event, session, seq, u64::MAX >> 8);

@@ -52,13 +52,14 @@ struct EventPosition {
 }
 
 impl Replay {
-    /// Prepares `sessions` sessions, with names that differ in every `run`.
-    pub(crate) fn new(trace: Arc<Trace>, run: u32, sessions: u32) -> Self {
+    /// Prepares `sessions` sessions, with names that start with `prefix` and differ in every `run`.
+    pub(crate) fn new(trace: Arc<Trace>, run: u32, prefix: &str, sessions: u32) -> Self {
         let mut taken = HashSet::new();
         let mut rename = |session: u32| {
             let recorded = &trace.sessions[session as usize % trace.sessions.len()].name;
             let mut random = SplitMix(u64::from(run) << 32 | u64::from(session));
-            std::iter::repeat_with(|| random_name(recorded, &mut random)).find(|name| taken.insert(name.clone()))
+            let mut names = std::iter::repeat_with(|| format!("{prefix}{}", random_name(recorded, &mut random)));
+            names.find(|name| taken.insert(name.clone()))
         };
         let names: Vec<String> = (0..sessions).filter_map(&mut rename).collect();
         let numbers = names.iter().cloned().zip(0..).collect();
@@ -266,7 +267,7 @@ mod tests {
 
     fn replay(events: &[Value], sessions: u32) -> Replay {
         let text: String = events.iter().map(|event| format!("{event}\n")).collect();
-        Replay::new(Arc::new(Trace::parse(text.as_bytes()).unwrap()), 7, sessions)
+        Replay::new(Arc::new(Trace::parse(text.as_bytes()).unwrap()), 7, "", sessions)
     }
 
     fn written(replay: &Replay, session: u32, seq: u64) -> Vec<u8> {
@@ -337,7 +338,7 @@ mod tests {
 
     /// Returns the ratio for `rounds` events of each session, interleaved.
     fn replayed_ratio(trace: &Arc<Trace>, sessions: u32, rounds: u64) -> f64 {
-        let replay = &Replay::new(Arc::clone(trace), 7, sessions);
+        let replay = &Replay::new(Arc::clone(trace), 7, "", sessions);
         ratio((1..=rounds).flat_map(|seq| (0..sessions).map(move |session| written(replay, session, seq))))
     }
 

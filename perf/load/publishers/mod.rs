@@ -1,86 +1,48 @@
-//! Runs all publishers on one thread, each with at most one batch in flight.
+//! Runs all publishers on one thread.
 //!
-//! At a fixed rate, events are stamped with their scheduled time however late they are sent, so backpressure shows up
-//! as latency (no coordinated omission). The generator's own delay, from when a batch could be sent, is recorded
-//! separately to show whether the generator was the bottleneck.
+//! Without a rate, each publisher has one batch in flight. At a fixed rate, it sends without waiting for responses.
+//! Events are then stamped with their due time however late they are sent, so backpressure shows up as latency (no
+//! coordinated omission), and events that are never sent are counted. The generator's own delay, from when a batch
+//! could be sent, is recorded separately to show whether the generator was the bottleneck.
 
-pub(crate) mod publisher;
+pub(crate) mod connection;
+mod phase;
+mod publisher;
+mod responses;
 mod timetable;
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use mio::{Events, Poll, Token, Waker};
 
-use super::arguments::{LoadArgs, PaceArgs, Publishing};
+use super::arguments::Publishing;
 use super::event::EventSource;
 use super::failure::Failure;
+use super::latencies::{Latencies, record};
 use super::shared::Shared;
 use super::span::nanoseconds;
 use super::target::{Target, Written};
 
-use publisher::{Publisher, PublisherStatus};
+use connection::{Batch, Connection, ConnectionError};
+pub(crate) use phase::Pace;
+use phase::Phase;
+use publisher::Publisher;
 
 const GATE: Token = Token(usize::MAX);
 /// The maximum poll timeout, after which a stopped run is noticed.
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// `epoll` has millisecond resolution, so waits shorter than this use `thread::sleep`.
 const POLL_RESOLUTION_NS: u64 = 2_000_000;
-
-/// The rate and limits of one publishing phase.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Pace {
-    /// Events per batch.
-    pub(crate) batch: u32,
-    /// Total events per second. `None` is as fast as the server accepts them.
-    pub(crate) rate: Option<f64>,
-    /// Follows a trace's recorded timing, this many times as fast, instead of `rate`.
-    pub(crate) speed: Option<f64>,
-    /// Maximum events published but not yet delivered.
-    pub(crate) window: Option<u64>,
-    /// The phase ends after `duration` or `events` events, whichever comes first.
-    pub(crate) duration: Duration,
-    pub(crate) events: u64,
-    /// Gives every session the same number of events, ±1, however fast its publisher is. Requires a finite `events`.
-    pub(crate) evenly: bool,
-}
-
-impl Pace {
-    pub(crate) fn new(arguments: &PaceArgs) -> Self {
-        Self {
-            batch: arguments.batch,
-            rate: arguments.rate,
-            speed: None,
-            window: arguments.window,
-            duration: arguments.duration,
-            events: arguments.events.unwrap_or(u64::MAX),
-            evenly: false,
-        }
-    }
-
-    /// Returns the pace of an activity relay scenario, which may follow a trace.
-    pub(crate) fn of_load(load: &LoadArgs) -> Self {
-        Self { speed: load.recorded_timing.then_some(load.speed), ..Self::new(&load.pace) }
-    }
-}
-
-/// The state of a publishing phase.
-#[derive(Debug)]
-struct PublishPhase {
-    start: u64,
-    end: u64,
-    /// Nanoseconds between two batches of one publisher, at a fixed rate. Zero if a timetable sets the times.
-    interval: Option<f64>,
-    publishers: usize,
-    batch: u64,
-    /// Maximum outstanding deliveries at which a batch may be sent.
-    ahead: u64,
-    /// Events that may still be sent.
-    left: u64,
-}
+/// Connections that are opened at once, to stay below any server's accept backlog.
+const OPENING_MAX: usize = 64;
+/// Readiness events per poll, and batches that are sent between two polls.
+const TURN_MAX: usize = 256;
 
 /// The condition that publishing waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,219 +55,232 @@ enum WaitFor {
     Gate,
 }
 
-impl WaitFor {
-    fn or_at(self, due: u64) -> Self {
-        match self {
-            Self::At(earlier) => Self::At(earlier.min(due)),
-            _ => Self::At(due),
-        }
-    }
-}
-
-impl PublishPhase {
-    fn new(pace: &Pace, shared: &Shared, publishers: usize) -> Self {
-        let start = shared.now();
-        let batch = u64::from(pace.batch);
-        let ahead = |window: u64| (window.saturating_sub(batch) as f64 * shared.mean_followers()).round() as u64;
-        Self {
-            start,
-            end: start.saturating_add(u64::try_from(pace.duration.as_nanos()).unwrap_or(u64::MAX)),
-            interval: pace.rate.map(|rate| batch as f64 * publishers as f64 / rate * 1e9).or(pace.speed.map(|_| 0.0)),
-            publishers,
-            batch,
-            ahead: pace.window.map_or(u64::MAX, ahead),
-            left: pace.events,
-        }
-    }
-
-    /// Returns when a publisher's first batch is due. Publishers are staggered over one interval.
-    fn first_due(&self, publisher: usize) -> u64 {
-        let offset = self.interval.map_or(0.0, |interval| interval * publisher as f64 / self.publishers as f64);
-        self.start.saturating_add(offset as u64)
-    }
-
-    fn is_over(&self, now: u64) -> bool {
-        now >= self.end || self.left == 0
-    }
-
-    /// Reserves the next batch of a publisher that may send `share` more events, and returns its size.
-    fn take_batch(&mut self, share: u64) -> u64 {
-        let batch = self.batch.min(self.left).min(share);
-        self.left -= batch;
-        batch
-    }
-}
-
 #[derive(Debug)]
 pub(crate) struct Publishers {
     target: Arc<Target>,
     shared: Arc<Shared>,
     source: EventSource,
-    sessions: u32,
     publishing: Publishing,
     poll: Poll,
+    events: Events,
     publishers: Vec<Publisher>,
+    /// The publishers that can send, by the time at which their next batch is due.
+    queue: BinaryHeap<Reverse<(u64, usize)>>,
     /// The current batch, kept to reuse its buffers.
     written: Vec<Written>,
-    /// Nanoseconds from when a batch could be sent until it was sent.
+    /// When the window last held a batch back, in nanoseconds of the run.
+    gated_until: u64,
+    patience: Duration,
+    /// The measurements of the latest phase.
+    pub(crate) stats: PublisherStats,
+}
+
+#[derive(Debug)]
+pub(crate) struct PublisherStats {
+    /// Nanoseconds from when a scheduled batch could be sent until it was sent.
     pub(crate) send_delay: Histogram<u64>,
-    /// Response times in nanoseconds.
-    pub(crate) response_times: Histogram<u64>,
+    /// The times from when a batch was due until its response.
+    pub(crate) response_times: Latencies,
     /// Bytes of events sent.
     pub(crate) bytes: u64,
-    patience: Duration,
+    /// Events that were due but never sent.
+    pub(crate) not_sent: u64,
+}
+
+impl PublisherStats {
+    fn new() -> Self {
+        Self { send_delay: nanoseconds(), response_times: Latencies::new(), bytes: 0, not_sent: 0 }
+    }
 }
 
 impl Publishers {
-    /// Connects the publishers and divides the sessions among them.
+    /// Connects `count` publishers and divides the sessions among them.
     pub(crate) fn new(
         target: &Arc<Target>,
         shared: &Arc<Shared>,
         source: EventSource,
-        publishers: u32,
+        count: u32,
         publishing: Publishing,
         patience: Duration,
     ) -> Result<Self, Failure> {
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         let gate = Waker::new(poll.registry(), GATE).map_err(|error| Failure::Local("creating a waker", error))?;
         shared.set_gate(gate);
-        let sessions = shared.session_count();
-        let publishers = (0..publishers)
-            .map(|index| {
-                let own = (index..sessions).step_by(publishers as usize).collect();
-                Publisher::connect(target, publishing, own, poll.registry(), Token(index as usize), shared.now())
-            })
-            .collect::<Result<_, _>>()?;
-        Ok(Self {
+        let mut publishers = Self {
             target: Arc::clone(target),
             shared: Arc::clone(shared),
             source,
-            sessions,
             publishing,
             poll,
-            publishers,
+            events: Events::with_capacity(TURN_MAX),
+            publishers: Vec::new(),
+            queue: BinaryHeap::new(),
             written: Vec::new(),
-            send_delay: nanoseconds(),
-            response_times: nanoseconds(),
-            bytes: 0,
+            gated_until: 0,
             patience,
-        })
-    }
-
-    /// Clears the measurements.
-    pub(crate) fn reset(&mut self) {
-        self.send_delay.reset();
-        self.response_times.reset();
-        self.bytes = 0;
-    }
-
-    /// Publishes at `pace`, and returns when every batch has been answered.
-    pub(crate) fn publish(&mut self, pace: &Pace) -> Result<(), Failure> {
-        let mut phase = PublishPhase::new(pace, &self.shared, self.publishers.len());
-        for (index, publisher) in self.publishers.iter_mut().enumerate() {
-            let share = if pace.evenly { publisher.share_of(pace.events, self.sessions) } else { u64::MAX };
-            publisher.begin(phase.first_due(index), share);
-            if let (EventSource::Replayed(replay), Some(speed)) = (&self.source, pace.speed) {
-                publisher.follow_recording(Arc::clone(replay), speed);
-            }
+            stats: PublisherStats::new(),
+        };
+        while publishers.publishers.len() < count as usize {
+            publishers.connect_more(count as usize)?;
         }
-        let mut events = Events::with_capacity(256);
-        let mut moved = (self.progress_counters(), self.shared.now());
+        Ok(publishers)
+    }
+
+    /// Connects the next of `count` publishers, and waits for their handshakes.
+    fn connect_more(&mut self, count: usize) -> Result<(), Failure> {
+        let first = self.publishers.len();
+        for index in first..count.min(first + OPENING_MAX) {
+            let server = self.target.server(index);
+            let socket = server.start_connecting(None).map_err(|error| server.connection_failure(error))?;
+            let connection =
+                Connection::new(&self.target, self.publishing, socket, self.poll.registry(), Token(index))?;
+            let sessions = (index as u32..self.shared.session_count()).step_by(count).collect();
+            self.publishers.push(Publisher::new(connection, sessions));
+        }
+        let began = Instant::now();
+        while !self.publishers[first..].iter().all(|publisher| publisher.connection.is_established()) {
+            if began.elapsed() > self.patience {
+                return Err(Failure::Stuck("the server did not accept a publisher's connection in time".into()));
+            }
+            self.wait(u64::MAX, None)?;
+        }
+        Ok(())
+    }
+
+    /// Publishes at `pace`, and returns when every batch that was sent has been answered.
+    pub(crate) fn publish(&mut self, pace: &Pace, round_trip: Duration) -> Result<(), Failure> {
+        self.stats = PublisherStats::new();
+        self.queue.clear();
+        let mut phase = Phase::new(pace, &self.shared, self.publishers.len(), round_trip);
+        for index in 0..self.publishers.len() {
+            let publisher = &mut self.publishers[index];
+            let sessions = self.shared.session_count();
+            publisher.begin(if pace.evenly { publisher.share_of(pace.events, sessions) } else { u64::MAX });
+            if let (EventSource::Replayed(replay), Some(speed)) = (&self.source, pace.speed) {
+                publisher.follow_recording(Arc::clone(replay), speed, phase.start);
+            }
+            self.enqueue(index, &phase, phase.start);
+        }
+        let result = self.run(&mut phase);
+        phase.cut_short(self.shared.now());
+        self.stats.not_sent = self.overdue(&phase).min(phase.left);
+        result
+    }
+
+    fn run(&mut self, phase: &mut Phase) -> Result<(), Failure> {
+        let mut moved = (self.progress_counters(), phase.start);
         while !self.shared.is_stopped() {
             let now = self.shared.now();
             if self.shared.is_publishing_stopped() {
-                phase.left = 0;
+                phase.cut_short(now);
             }
-            if phase.is_over(now) && self.publishers.iter().all(Publisher::is_ready) {
+            let next = self.send_due(phase)?;
+            let is_answered = self.shared.answered.load(Ordering::SeqCst) == self.shared.sent.load(Ordering::SeqCst);
+            if is_answered && next == WaitFor::Response && (now >= phase.end || phase.left == 0) {
                 return Ok(());
             }
-            let next = self.send_due(&mut phase, now)?;
-            self.shared.scheduled_waits.fetch_add(u64::from(matches!(next, WaitFor::At(_))), Ordering::Relaxed);
-            if self.progress_counters() != moved.0 || matches!(next, WaitFor::At(_)) {
+            let is_idle = is_answered && next != WaitFor::Gate;
+            self.shared.scheduled_waits.fetch_add(u64::from(is_idle), Ordering::Relaxed);
+            if is_idle || self.progress_counters() != moved.0 {
                 moved = (self.progress_counters(), now);
             } else if Duration::from_nanos(now - moved.1) > self.patience {
-                if next == WaitFor::Response {
+                if !is_answered {
                     return Err(Failure::Stuck("the server stopped answering publishers".into()));
                 }
                 self.shared.record_problem("the server stopped delivering the published events");
                 return Ok(());
             }
             let wake = match next {
-                WaitFor::At(due) => due.min(phase.end),
-                // After the end, there is no deadline to wake for.
-                _ if now >= phase.end => u64::MAX,
-                _ => phase.end,
+                WaitFor::At(due) => due,
+                _ => [phase.end, phase.deadline].into_iter().find(|time| *time > now).unwrap_or(u64::MAX),
             };
-            self.wait(&mut events, wake)?;
+            self.wait(wake, Some(phase))?;
+            if next == WaitFor::Gate {
+                self.gated_until = self.shared.now();
+            }
         }
         Ok(())
     }
 
-    /// Sends every batch that is due, and returns what to wait for next.
-    fn send_due(&mut self, phase: &mut PublishPhase, now: u64) -> Result<WaitFor, Failure> {
-        let mut next = WaitFor::Response;
-        if phase.is_over(now) {
-            return Ok(next);
+    /// Queues a publisher's next batch, if it has one and its connection can take it. Returns whether it did.
+    fn enqueue(&mut self, index: usize, phase: &Phase, now: u64) -> bool {
+        let publisher = &mut self.publishers[index];
+        let has_room = publisher.connection.in_flight() < phase.in_flight_max && publisher.connection.is_flushed();
+        let recorded = publisher.timetable.as_ref().map(|timetable| timetable.next().0);
+        let due = recorded.or(phase.due(index, publisher.batches)).unwrap_or(now);
+        if publisher.is_queued || !has_room || publisher.share == 0 || due >= phase.end {
+            return false;
         }
-        for index in 0..self.publishers.len() {
-            let Some(publisher) = self.publishers.get(index).filter(|publisher| publisher.is_ready()) else { continue };
-            if phase.interval.is_some() && publisher.due > now {
-                next = next.or_at(publisher.due);
-            } else if phase.left == 0 {
-                break;
-            } else if publisher.share == 0 {
-                continue;
-            } else if !self.shared.is_within_window(phase.ahead) {
-                return Ok(WaitFor::Gate);
-            } else {
-                let batch = phase.take_batch(publisher.share);
-                self.send(index, batch, phase.interval)?;
-                next = WaitFor::At(now);
+        publisher.is_queued = true;
+        self.queue.push(Reverse((due, index)));
+        true
+    }
+
+    /// Sends batches that are due, and returns what to wait for next.
+    fn send_due(&mut self, phase: &mut Phase) -> Result<WaitFor, Failure> {
+        for _ in 0..TURN_MAX {
+            let now = self.shared.now();
+            let Some(&Reverse((due, index))) = self.queue.peek().filter(|_| now < phase.deadline && phase.left > 0)
+            else {
+                return Ok(WaitFor::Response);
+            };
+            if due > now {
+                return Ok(WaitFor::At(due));
             }
+            if !self.shared.is_within_window(phase.ahead) {
+                return Ok(WaitFor::Gate);
+            }
+            self.queue.pop();
+            self.send(index, phase, due, now)?;
+            self.enqueue(index, phase, now);
         }
-        Ok(next)
+        Ok(WaitFor::At(0))
     }
 
     /// Returns counters that change whenever the run makes progress.
-    fn progress_counters(&self) -> (u64, u64) {
-        (self.shared.delivered.load(Ordering::Relaxed), self.response_times.len())
+    fn progress_counters(&self) -> [u64; 2] {
+        [&self.shared.delivered, &self.shared.answered].map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// Sends a batch of one publisher.
-    fn send(&mut self, index: usize, batch: u64, interval: Option<f64>) -> Result<(), Failure> {
-        let Some(publisher) = self.publishers.get_mut(index) else { return Ok(()) };
-        let now = self.shared.now();
-        let stamp = if interval.is_some() { publisher.due } else { now };
-        if interval.is_some() {
-            // The histogram resizes automatically, so this cannot fail.
-            let recorded = self.send_delay.record(now.saturating_sub(publisher.due.max(publisher.ready_since)));
-            debug_assert!(recorded.is_ok());
+    /// Returns how many events were due in the phase but have not been sent.
+    fn overdue(&self, phase: &Phase) -> u64 {
+        let published = self.shared.published();
+        let overdue = self.publishers.iter().enumerate().map(|(index, publisher)| match &publisher.timetable {
+            Some(timetable) => timetable.overdue(phase.end, &published),
+            None => phase.overdue(index, publisher.batches),
+        });
+        overdue.fold(0, u64::saturating_add)
+    }
+
+    /// Sends a publisher's next batch.
+    fn send(&mut self, index: usize, phase: &mut Phase, due: u64, now: u64) -> Result<(), Failure> {
+        let publisher = &mut self.publishers[index];
+        let batch =
+            Batch { events: phase.take_batch(publisher.share), due: if phase.is_scheduled { due } else { now } };
+        publisher.is_queued = false;
+        publisher.batches += 1;
+        publisher.share -= batch.events;
+        if phase.is_scheduled {
+            let possible_at = due.max(publisher.unblocked_at).max(self.gated_until);
+            record(&mut self.stats.send_delay, now.saturating_sub(possible_at));
         }
-        self.written.resize_with(batch as usize, Written::default);
+        self.written.resize_with(batch.events as usize, Written::default);
         for written in &mut self.written {
             let (session, seq) = publisher.next_event(|session| self.shared.next_seq(session));
             written.session = session;
             written.text.clear();
-            self.source.write(&mut written.text, session, seq, stamp);
-            self.bytes += written.text.len() as u64;
+            self.source.write(&mut written.text, session, seq, batch.due);
+            self.stats.bytes += written.text.len() as u64;
         }
-        let responses = self.target.server(publisher.server).push_batch(
-            publisher.out(),
-            self.publishing,
-            self.shared.run,
-            &self.written,
-        );
-        publisher.on_sent(now, batch, responses, interval);
-        match publisher.flush() {
-            Ok(()) => Ok(()),
-            Err(error) => Err(Failure::Local("a publisher's connection", error)),
-        }
+        let sent = publisher.connection.send(batch, self.poll.registry(), |server, out| {
+            server.push_batch(out, self.publishing, self.shared.run, &self.written)
+        });
+        sent.map_err(|error| failure(&self.target, error))
     }
 
-    /// Polls for responses, returning no later than `due`.
-    fn wait(&mut self, events: &mut Events, due: u64) -> Result<(), Failure> {
-        let now = self.shared.now();
-        let left = due.saturating_sub(now);
+    /// Polls for responses, returning no later than `until`. Queues the publishers that can continue the `phase`.
+    fn wait(&mut self, until: u64, phase: Option<&Phase>) -> Result<(), Failure> {
+        let left = until.saturating_sub(self.shared.now());
         let timeout = if left > POLL_RESOLUTION_NS {
             Duration::from_nanos(left - POLL_RESOLUTION_NS / 2).min(POLL_TIMEOUT)
         } else {
@@ -315,46 +290,30 @@ impl Publishers {
             // This delays reading responses, but no delivery latency depends on those.
             std::thread::sleep(Duration::from_nanos(left.min(POLL_RESOLUTION_NS / 4)));
         }
-        match self.poll.poll(events, Some(timeout)) {
+        match self.poll.poll(&mut self.events, Some(timeout)) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(Failure::Local("polling", error)),
             _ => {}
         }
-        let now = self.shared.now();
-        for event in events.iter().filter(|event| event.token() != GATE) {
-            let Some(publisher) = self.publishers.get_mut(event.token().0) else { continue };
-            match publisher.on_ready(now, event.is_read_closed(), &mut self.response_times) {
-                PublisherStatus::Open => {}
-                PublisherStatus::Refused(status, answer) => {
-                    return Err(self.target.refused("publishing", status, answer));
-                }
-                PublisherStatus::Ended(why) => {
-                    return Err(Failure::Stuck(format!("the server ended a publisher's connection: {why}")));
-                }
+        let ready = self.events.iter().filter(|event| event.token() != GATE);
+        let ready: Vec<(usize, bool)> = ready.map(|event| (event.token().0, event.is_read_closed())).collect();
+        let (now, start) = (self.shared.now(), phase.map_or(0, |phase| phase.start));
+        for (index, closed) in ready {
+            let answered = self.publishers[index].connection.on_ready(closed, self.poll.registry(), &mut |batch| {
+                self.shared.answered.fetch_add(batch.events, Ordering::SeqCst);
+                self.stats.response_times.record(batch.due.saturating_sub(start), now.saturating_sub(batch.due));
+            });
+            answered.map_err(|error| failure(&self.target, error))?;
+            if phase.is_some_and(|phase| self.enqueue(index, phase, now)) {
+                self.publishers[index].unblocked_at = now;
             }
         }
         Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn phase_staggers_publishers_and_limits_batches() {
-        let shared = Shared::new(1, 1);
-        shared.on_follower(0, false);
-        shared.on_follower(0, false);
-        let duration = Duration::from_secs(1);
-        let pace =
-            Pace { batch: 4, rate: Some(1000.0), speed: None, window: Some(10), duration, events: 6, evenly: false };
-        let mut phase = PublishPhase::new(&pace, &shared, 2);
-        assert_eq!(phase.interval, Some(8e6), "eight events in 8 ms");
-        assert_eq!(phase.first_due(1) - phase.first_due(0), 4_000_000);
-        assert_eq!(phase.ahead, (10 - 4) * 2);
-        assert_eq!((phase.take_batch(1), phase.is_over(phase.start)), (1, false));
-        assert_eq!((phase.take_batch(u64::MAX), phase.is_over(phase.start)), (4, false));
-        assert_eq!((phase.take_batch(u64::MAX), phase.is_over(phase.start)), (1, true));
-        assert!(phase.is_over(phase.end));
+fn failure(target: &Target, error: ConnectionError) -> Failure {
+    match error {
+        ConnectionError::Refused(status, answer) => target.refused("publishing", status, answer),
+        ConnectionError::Ended(why) => Failure::Stuck(format!("the server ended a publisher's connection: {why}")),
     }
 }

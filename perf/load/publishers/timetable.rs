@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use crate::load::event::replay::Replay;
 
+/// Counting stops here, because at a high speed any number of events can be due.
+const OVERDUE_MAX: usize = 1_000_000;
+
 /// When each of a publisher's sessions sends its next event, in nanoseconds of the run.
 #[derive(Debug)]
 pub(crate) struct Timetable {
@@ -25,6 +28,18 @@ impl Timetable {
     /// Returns the time and the session of the next event.
     pub(super) fn next(&self) -> (u64, u32) {
         self.upcoming.peek().map_or((u64::MAX, 0), |next| next.0)
+    }
+
+    /// Returns how many events are due before `end`, given the number that each session has `published`.
+    pub(super) fn overdue(&self, end: u64, published: &[u64]) -> u64 {
+        let due_times = self.upcoming.iter().flat_map(|&Reverse((first, session))| {
+            let next = move |&(due, seq): &(u64, u64)| {
+                Some((after(due, self.replay.gap_after(session, seq), self.speed), seq + 1))
+            };
+            std::iter::successors(Some((first, published[session as usize] + 1)), next)
+                .take_while(|(due, _)| *due < end)
+        });
+        due_times.take(OVERDUE_MAX).count() as u64
     }
 
     /// Records that the next event was sent as number `seq` of its session.

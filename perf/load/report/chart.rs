@@ -1,16 +1,20 @@
-//! The report's SVG charts: times by percentile, and throughput over time, with one line per run.
+//! The report's SVG charts: times by percentile, over time and against load, and throughput over time.
 //!
 //! The percentile axis is logarithmic, with one "nine" per step: 90, 99, 99.9 %.
 
+use std::collections::BTreeMap;
+
 use hdrhistogram::Histogram;
 use plotters::coord::Shift;
-use plotters::coord::ranged1d::{Ranged, ValueFormatter};
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::figure::time;
+use super::seconds::Second;
+use super::steps::{Step, Steps};
 use crate::load::span::Slice;
-use crate::palette::{BASELINE, FAINT, GRID, MAIN, MINOR, TEXT, titled};
+use crate::palette::{BASELINE, FAINT, MAIN, TEXT, titled};
+use crate::plot::{DrawResult, FONT, Point, decades, latency_by_load, mesh, padded_range};
 
 /// Samples required above a percentile to plot it. With fewer, the curve would show individual events.
 const TAIL_SAMPLES_MIN: f64 = 5.0;
@@ -20,11 +24,6 @@ const NINES_MAX: f64 = 5.0;
 const MARKED: [f64; 3] = [50.0, 99.0, 99.9];
 /// The chart's size in pixels. It is small, so that the text is not scaled down on a phone.
 const SIZE: (u32, u32) = (480, 300);
-/// The font and its size. `plotters` draws text a fifth smaller.
-const FONT: (&str, u32) = ("sans-serif", 16);
-
-type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
-
 /// A run's name (empty if there is only one run) and its data.
 pub(super) type Run<T> = (&'static str, T);
 
@@ -138,22 +137,43 @@ pub(super) fn throughput(title: &str, runs: &[Run<Vec<Slice>>]) -> Option<Chart>
     Some(Chart { svg, legend })
 }
 
-/// Adds a margin to a range and widens it to at least a decade, so that it contains a label.
-fn padded_range(least: f64, greatest: f64) -> (f64, f64) {
-    let (low, high) = (least / 1.4, greatest * 1.6);
-    let widened = (10.0 * low / high).sqrt().max(1.0);
-    (low / widened, high * widened)
+/// Plots the p50 and the p99 of each second, if at least two seconds have them.
+pub(super) fn latency_by_second(title: &str, seconds: &[Second]) -> Option<Chart> {
+    let points = |of: fn(&Second) -> Option<f64>| -> Vec<(f64, f64)> {
+        seconds.iter().filter_map(|second| Some((second.second as f64 + 0.5, of(second)?.max(0.1)))).collect()
+    };
+    let (p50, p99) = (points(|second| second.p50_us), points(|second| second.p99_us));
+    let end = p99.get(1..)?.last()?.0 + 0.5;
+    let least = p50.iter().map(|(_, micros)| *micros).fold(f64::MAX, f64::min);
+    let (low, high) = padded_range(least, p99.iter().map(|(_, micros)| *micros).fold(0.0, f64::max));
+    let svg = draw(title, |area| {
+        let (bold, light) = decades(low, high);
+        let mut chart = ChartBuilder::on(&area)
+            .margin(8)
+            .margin_right(18)
+            .x_label_area_size(44)
+            .y_label_area_size(66)
+            .build_cartesian_2d(0.0..end, (low..high).log_scale().with_key_points(bold).with_light_points(light))?;
+        mesh(&mut chart, "seconds", "", &brief, &|micros| time(*micros))?;
+        chart.draw_series(LineSeries::new(p50, BASELINE.stroke_width(2)))?;
+        chart.draw_series(LineSeries::new(p99, MAIN.stroke_width(2))).map(drop)
+    })?;
+    Some(Chart { svg, legend: vec![(MAIN, "p99".into()), (BASELINE, "p50".into())] })
 }
 
-/// Returns the labelled and the minor grid lines of a logarithmic axis.
-fn decades(low: f64, high: f64) -> (Vec<f64>, Vec<f64>) {
-    let lines = |digits: &[f64]| -> Vec<f64> {
-        let powers = (low.log10().floor() as i32..=high.log10().ceil() as i32).map(|power| 10_f64.powi(power));
-        let lines = powers.flat_map(|power| digits.iter().map(move |digit| digit * power));
-        lines.filter(|line| (low..=high).contains(line)).collect()
+/// Plots the p50 and the p99 of each load that a search has tried, from its latest run.
+pub(super) fn latency_by_step(title: &str, search: &Steps) -> Option<Chart> {
+    let latest: BTreeMap<u32, _> = search.steps.iter().map(|step| (step.load, step)).collect();
+    let points = |of: fn(&Step) -> Option<f64>| -> Vec<Point> {
+        let point =
+            |step: &Step| Some(Point { load: step.load.into(), micros: of(step)?, is_hollow: step.miss.is_some() });
+        latest.values().filter_map(|step| point(step)).collect()
     };
-    let labelled: &[f64] = if high / low > 300.0 { &[1.0] } else { &[1.0, 2.0, 5.0] };
-    (lines(labelled), lines(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0, 9.0]))
+    let lines = [(BASELINE, points(|step| step.p50_us)), (MAIN, points(|step| step.p99_us))];
+    lines[1].1.first()?;
+    let limit = Some(search.p99.as_secs_f64() * 1e6);
+    let svg = draw(title, |area| latency_by_load(&area, search.unit, &lines, limit))?;
+    Some(Chart { svg, legend: vec![(MAIN, "p99; a ring marks a load that failed".into()), (BASELINE, "p50".into())] })
 }
 
 /// Returns the labelled and the minor grid lines of a percentile axis of `end` nines. Axis values are 1 / (1 −
@@ -174,32 +194,6 @@ fn percentile_label(rarity: f64) -> String {
 /// Formats a linear axis label with up to two decimals.
 fn brief(value: &f64) -> String {
     format!("{}", (value * 100.0).round() / 100.0)
-}
-
-/// Draws the grid, axes and labels.
-fn mesh<'a, X, Y>(
-    chart: &mut ChartContext<'a, SVGBackend<'a>, Cartesian2d<X, Y>>,
-    across: &str,
-    up: &str,
-    across_label: &dyn Fn(&f64) -> String,
-    up_label: &dyn Fn(&f64) -> String,
-) -> DrawResult
-where
-    X: Ranged<ValueType = f64> + ValueFormatter<f64>,
-    Y: Ranged<ValueType = f64> + ValueFormatter<f64>,
-{
-    chart
-        .configure_mesh()
-        .x_desc(across)
-        .y_desc(up)
-        .x_label_formatter(&across_label)
-        .y_label_formatter(&up_label)
-        .bold_line_style(GRID)
-        .light_line_style(MINOR)
-        .max_light_lines(4)
-        .axis_style(FAINT)
-        .label_style(FONT.into_font().color(&TEXT))
-        .draw()
 }
 
 /// Renders an SVG. A failure only omits the chart, since the table has the figures.
@@ -254,15 +248,5 @@ mod tests {
         let picture = throughput("Throughput", &runs).unwrap();
         assert_eq!((picture.svg.matches("<polyline").count() >= 2, picture.legend.len()), (true, 2));
         assert!(picture.svg.contains("thousand events/s"), "{}", picture.svg);
-    }
-
-    #[test]
-    fn an_axis_of_times_has_labels_however_short_it_is() {
-        for (least, greatest) in [(55.0, 56.0), (0.1, 0.1), (90.0, 120_000.0), (999.0, 1001.0)] {
-            let (low, high) = padded_range(least, greatest);
-            let (labelled, between) = decades(low, high);
-            assert!(low < least && high > greatest && (2..=8).contains(&labelled.len()), "{least}: {labelled:?}");
-            assert!(between.len() > labelled.len());
-        }
     }
 }

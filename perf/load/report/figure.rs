@@ -16,7 +16,9 @@ const UNITS: [(&str, &str); 8] = [
     ("_share_held", "processors"),
 ];
 /// Parts of JSON keys, and the words that replace them in labels.
-const WORDING: [(&str, &str); 18] = [
+const WORDING: [(&str, &str); 20] = [
+    ("not_sent", "due but not sent"),
+    ("round_trip", "round trip without load"),
     ("wire_to_event_ratio", "bytes on the wire / bytes of events"),
     ("mean_event", "mean event size"),
     ("wire_per", "on the wire, per"),

@@ -5,7 +5,10 @@
 
 mod chart;
 mod figure;
+mod histogram_log;
 mod page;
+mod seconds;
+mod steps;
 mod verdict;
 
 use std::io::Write as _;
@@ -17,17 +20,18 @@ use serde_json::{Map, Value, json};
 use super::check::Tally;
 use super::consumers::ConsumerStats;
 use super::failure::Failure;
+use super::latencies::Latencies;
 use super::process;
+use super::schedule::{BUSY, Bottleneck, Schedule};
 use super::span::{Slice, Span, Spread};
 
 use chart::Run;
 pub(crate) use figure::shown;
 use figure::{Figure, time};
-pub(crate) use page::Page;
+use seconds::Times;
+pub(crate) use steps::{Step, Steps};
 pub(crate) use verdict::Verdict;
 
-/// The CPU utilization at or above which the report warns that the generator may have been the bottleneck.
-const BUSY: f64 = 0.9;
 /// The report warns if the generator's p99 send delay exceeds this fraction of the p99 latency.
 const SEND_DELAY_WARNING_FRACTION: f64 = 0.2;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -47,7 +51,16 @@ pub(crate) struct Report {
     pub(crate) sound: bool,
     /// Descriptions of the errors found.
     faults: Vec<String>,
+    /// The ways in which the run was too slow.
+    misses: Vec<String>,
+    /// Replaces the usual explanation if the run passes.
+    pub(crate) conclusion: Option<String>,
+    /// What limited the run, and the evidence.
+    pub(crate) bottleneck: Option<(Bottleneck, String)>,
+    schedule: Option<Schedule>,
     delivered: u64,
+    /// Deliveries that the server left out with a notice.
+    dropped: u64,
     /// The label for the next curves and timelines, if a scenario compares several runs.
     pub(crate) run: &'static str,
     /// Why the run ended early, if it did. Set it before calling `tally` or `update_verdict`.
@@ -59,6 +72,11 @@ pub(crate) struct Report {
     /// Titled histograms to plot by percentile.
     curves: Vec<(&'static str, Run<Histogram<u64>>)>,
     timelines: Vec<Run<Vec<Slice>>>,
+    /// When the measured phase began, its latencies, and its events and deliveries in each second.
+    began: SystemTime,
+    times: Option<Times>,
+    counts_by_second: Vec<[u64; 2]>,
+    pub(crate) steps: Option<Steps>,
 }
 
 impl Report {
@@ -70,18 +88,32 @@ impl Report {
             notes: Vec::new(),
             sound: true,
             faults: Vec::new(),
+            misses: Vec::new(),
+            conclusion: None,
+            bottleneck: None,
+            schedule: None,
             delivered: 0,
+            dropped: 0,
             run: "",
             incomplete: None,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             machine: process::machine(),
             curves: Vec::new(),
             timelines: Vec::new(),
+            began: SystemTime::now(),
+            times: None,
+            counts_by_second: Vec::new(),
+            steps: None,
         }
     }
 
     pub(crate) fn figure(&mut self, name: impl Into<String>, value: f64) {
         self.figure_with_spread(name, value, None);
+    }
+
+    /// Adds a figure before all others.
+    pub(crate) fn headline_figure(&mut self, name: &str, value: f64) {
+        self.figures.insert(0, Figure { name: name.into(), value, spread: None });
     }
 
     /// Adds a figure with its minimum and maximum over parts of the run.
@@ -129,6 +161,7 @@ impl Report {
         let lost = if self.incomplete.is_some() { 0 } else { tally.lost };
         let tally = Tally { lost, ..*tally };
         self.delivered += tally.delivered;
+        self.dropped += tally.shed + tally.covered_by_gaps;
         self.sound &= tally.is_sound();
         let found = tally.faults().into_iter().filter(|(_, count)| *count > 0);
         self.faults.extend(found.map(|(what, count)| format!("{count} {what}")));
@@ -156,6 +189,17 @@ impl Report {
     /// Adds a span's rates, CPU and timeline.
     pub(crate) fn span(&mut self, span: Span) {
         let whole = span.whole();
+        self.began = span.began.unwrap_or(self.began);
+        self.counts_by_second = span.counts_by_second();
+        if let Some(schedule) = &span.schedule {
+            self.figure("due", span.sent.saturating_add(schedule.not_sent) as f64);
+            self.figure("not_sent", schedule.not_sent as f64);
+            self.figure("round_trip_us", schedule.round_trip.as_nanos() as f64 / 1e3);
+            if schedule.not_sent > 0 {
+                self.miss(format!("{} events were due but not sent", schedule.not_sent));
+            }
+        }
+        self.schedule.clone_from(&span.schedule);
         self.figure("measured_s", span.seconds);
         self.figure_with_spread("events_per_s", whole.events_per_s(), span.spread(Slice::events_per_s));
         if span.delivered > 0 {
@@ -164,10 +208,18 @@ impl Report {
         if span.event_bytes > 0 {
             let received = span.delivered.saturating_sub(span.excused).max(1);
             let [wire, events, deliveries] = [span.wire_bytes, span.event_bytes, received].map(|sum| sum as f64);
+            let wire = (wire * (events / (events + span.foreign_bytes as f64))).round();
             self.figure("wire_bytes", wire);
             self.figure("wire_per_delivery_bytes", wire / deliveries);
             self.figure("mean_event_bytes", events / deliveries);
             self.figure("wire_to_event_ratio", wire / events);
+        }
+        if span.foreign_bytes > 0 {
+            self.notes.push(format!(
+                "consumers also received {} bytes of events from other publishers; their share of the bytes on the \
+                 wire is left out, but they add to the server's load",
+                span.foreign_bytes
+            ));
         }
         if let Some(cpu) = span.server_cpu {
             self.figure("server_cpu_share", cpu.as_secs_f64() / span.seconds);
@@ -192,8 +244,16 @@ impl Report {
         self.timeline(span.timeline);
     }
 
+    /// Adds the first of two runs, with which the second is compared.
+    pub(crate) fn baseline(&mut self, span: Span) {
+        if let Some(Schedule { not_sent: count @ 1.., .. }) = span.schedule {
+            self.miss(format!("{count} events were due but not sent in the first run"));
+        }
+        self.timeline(span.timeline);
+    }
+
     /// Adds a run to the throughput chart.
-    pub(crate) fn timeline(&mut self, timeline: Vec<Slice>) {
+    fn timeline(&mut self, timeline: Vec<Slice>) {
         if !timeline.is_empty() {
             self.timelines.push((self.run, timeline));
         }
@@ -205,7 +265,8 @@ impl Report {
     }
 
     /// Adds the latencies and the generator's send delay.
-    pub(crate) fn latency(&mut self, latency: &Histogram<u64>, send_delay: &Histogram<u64>) {
+    pub(crate) fn latency(&mut self, latencies: &Latencies, send_delay: &Histogram<u64>) {
+        let latency = &latencies.whole();
         if !send_delay.is_empty() {
             let lag = p99_us(send_delay);
             self.figure("generator_lag_p99_us", lag);
@@ -220,9 +281,20 @@ impl Report {
         }
         if !latency.is_empty() {
             self.figure("latencies", latency.len() as f64);
-            self.percentiles("latency", latency);
-            self.curve("Latency", latency);
+            self.times("latency", "Latency", latencies);
         }
+    }
+
+    /// Adds the times that `--p99`, `--histograms` and the results for each second refer to.
+    pub(crate) fn times(&mut self, what: &str, title: &'static str, latencies: &Latencies) {
+        let seconds = (0..).zip(latencies.seconds().iter().cloned()).collect();
+        self.main_times(what, Times { title, whole: latencies.whole(), seconds });
+    }
+
+    fn main_times(&mut self, what: &str, times: Times) {
+        self.percentiles(what, &times.whole);
+        self.curve(times.title, &times.whole);
+        self.times = Some(times);
     }
 
     /// Adds the percentiles of a histogram of nanoseconds.
@@ -316,12 +388,18 @@ impl Report {
             text.push_str(line.trim_end());
             text.push('\n');
         }
-        for note in &self.notes {
+        for note in self.remarks() {
             text.push_str(&format!("note: {note}\n"));
         }
         let (word, why) = self.verdict_text();
         text.push_str(&format!("{word}: {why}\n"));
         text
+    }
+
+    /// Returns the notes, and last the bottleneck.
+    fn remarks(&self) -> impl Iterator<Item = String> {
+        let bottleneck = self.bottleneck.iter().map(|(part, why)| format!("the {} was the limit: {why}", part.name()));
+        self.notes.iter().cloned().chain(bottleneck)
     }
 
     fn json(&self) -> Value {
@@ -336,7 +414,11 @@ impl Report {
             "faults": self.faults,
             "incomplete": self.incomplete,
             "figures": figures,
-            "notes": self.notes,
+            "notes": self.remarks().collect::<Vec<_>>(),
+            "too_slow": self.misses,
+            "bottleneck": self.bottleneck.as_ref().map(|(part, _)| part),
+            "seconds": self.seconds(),
+            "steps": self.steps.as_ref().map(|search| &search.steps),
         })
     }
 }
@@ -353,8 +435,8 @@ mod tests {
     fn text_json_and_html_reports_agree() {
         let mut report = Report::new("fanout");
         report.tally(&Tally { delivered: 9, lost: 1, ..Tally::default() }, 10);
-        let mut latency = crate::load::span::nanoseconds();
-        latency.record_n(50_000, 90).unwrap();
+        let mut latency = Latencies::new();
+        (0..90).for_each(|_| latency.record(0, 50_000));
         let send_delay = crate::load::span::nanoseconds();
         report.latency(&latency, &send_delay);
         let slice = |at, sent| Slice { at, seconds: 0.5, sent, delivered: 45, ..Slice::default() };
@@ -429,7 +511,9 @@ mod tests {
         };
         for (latency, lag, notes) in [(10_000_000, 1_300_000, 0), (10_000_000, 2_500_000, 1), (100_000, 50_000, 1)] {
             let mut report = Report::new("fanout");
-            report.latency(&histogram(latency), &histogram(lag));
+            let mut latencies = Latencies::new();
+            latencies.record(0, latency);
+            report.latency(&latencies, &histogram(lag));
             assert_eq!(report.notes.len(), notes, "{lag} of {latency}");
         }
     }

@@ -1,14 +1,12 @@
 //! Renders the report as a self-contained, responsive HTML page with light and dark modes.
 
-use std::fs::{self, OpenOptions};
-use std::path::Path;
-
 use plotters::prelude::RGBColor;
 
-use super::chart::{Chart, curve, throughput};
+use super::chart::{Chart, curve, latency_by_second, latency_by_step, throughput};
 use super::figure::Figure;
+use super::seconds::Second;
+use super::steps::Step;
 use super::{Report, VERSION};
-use crate::load::failure::Failure;
 use crate::palette;
 
 /// The headline figures and their titles.
@@ -21,35 +19,19 @@ const TILES: [(&str, &str); 4] = [
 
 const STYLE: &str = include_str!("page.css");
 
-/// The path of the HTML report.
-#[derive(Debug)]
-pub(crate) struct Page<'a>(&'a Path);
-
-impl<'a> Page<'a> {
-    /// Checks before the run that `path` is writable, without changing or leaving a file.
-    pub(crate) fn open(path: &'a Path) -> Result<Self, Failure> {
-        let is_new = !path.exists();
-        let opened = OpenOptions::new().create(true).append(true).open(path);
-        let tried = opened.and_then(|_| if is_new { fs::remove_file(path) } else { Ok(()) });
-        tried.map(|()| Self(path)).map_err(|error| Failure::Page(path.into(), error))
-    }
-
-    pub(crate) fn write(&self, report: &Report) -> Result<(), Failure> {
-        fs::write(self.0, report.page()).map_err(|error| Failure::Page(self.0.into(), error))
-    }
-}
-
 impl Report {
     /// Returns the report as HTML.
-    pub(super) fn page(&self) -> String {
+    pub(crate) fn page(&self) -> String {
         let (word, why) = self.verdict_text();
         let class = word.split(' ').next().unwrap_or_default().to_lowercase();
         let tiles: String = TILES.iter().map(|(name, title)| self.tile(name, title)).collect();
         // Ratios are the main result of scenarios that compare two runs.
         let ratios = self.figures.iter().filter(|figure| figure.shown().1 == "×");
         let ratios: String = ratios.map(ratio).collect();
-        let notes: String =
-            self.notes.iter().map(|note| format!("<p class=\"note\">{}</p>\n", escaped(note))).collect();
+        let notes: String = self.remarks().map(|note| format!("<p class=\"note\">{}</p>\n", escaped(&note))).collect();
+        let steps = self.steps.iter().flat_map(|search| &search.steps).map(Step::cells);
+        let steps = table("Steps of the search", Step::HEADINGS, steps);
+        let seconds = table("Each second", Second::HEADINGS, self.seconds().iter().map(Second::cells));
         let rows: String = self.figures.iter().map(row).collect();
         format!(
             "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
@@ -60,7 +42,7 @@ impl Report {
              <dl class=\"tiles\">\n{tiles}</dl>\n{ratios}\
              <p class=\"about\"><code>aep-load {arguments}</code><br>{date}, aep-load {VERSION}, {machine}</p>\n\
              </header>\n{notes}<main>\n{charts}</main>\n\
-             <h2>All results</h2>\n<table>\n{rows}</table>\n</body></html>\n",
+             {steps}<h2>All results</h2>\n<table>\n{rows}</table>\n{seconds}</body></html>\n",
             scenario = escaped(self.scenario),
             dark = palette::dark_mode_css(),
             why = escaped(&why),
@@ -111,7 +93,15 @@ impl Report {
         let times = times.and_then(|title| Some((curve(&title, &curves)?, title)));
         let rates =
             throughput("Throughput over time", &self.timelines).map(|picture| (picture, "Throughput over time".into()));
-        times.into_iter().chain(rates).map(|(picture, title)| figure(&picture, &title)).collect()
+        let titled = |title: String, draw: &dyn Fn(&str) -> Option<Chart>| Some((draw(&title)?, title));
+        let by_load = titled("Latency against load".into(), &|title| latency_by_step(title, self.steps.as_ref()?));
+        let by_second = self.times.as_ref().map(|times| format!("{} over time", times.title));
+        let by_second = by_second.and_then(|title| titled(title, &|title| latency_by_second(title, &self.seconds())));
+        [by_load, times, by_second, rates]
+            .into_iter()
+            .flatten()
+            .map(|(picture, title)| figure(&picture, &title))
+            .collect()
     }
 }
 
@@ -125,6 +115,18 @@ fn figure(picture: &Chart, title: &str) -> String {
     let items: String = picture.legend.iter().map(item).collect();
     let legend = if items.is_empty() { items } else { format!("<ul>{items}</ul>\n") };
     format!("<figure>\n<figcaption>{title}</figcaption>\n{}\n{legend}</figure>\n", picture.svg)
+}
+
+/// Renders a table with a title, unless it has no rows.
+fn table<const N: usize>(title: &str, headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let row =
+        |cells: [String; N]| format!("<tr>{}</tr>\n", cells.map(|it| format!("<td>{}</td>", escaped(&it))).concat());
+    let rows: String = rows.map(row).collect();
+    if rows.is_empty() {
+        return rows;
+    }
+    let headings = headings.map(|heading| format!("<th>{heading}</th>")).concat();
+    format!("<h2>{title}</h2>\n<table class=\"series columns-{N}\">\n<tr>{headings}</tr>\n{rows}</table>\n")
 }
 
 fn ratio(figure: &Figure) -> String {

@@ -1,6 +1,13 @@
 //! A run's verdict and its wording. A run without deliveries never claims that nothing was lost.
 
+use std::time::Duration;
+
 use super::Report;
+use super::figure::time;
+use crate::load::schedule::p99;
+
+/// Without `--p99`, a run has fallen behind if its p99 latency exceeds the round trip by more than this.
+const ACCEPTABLE_DELAY: Duration = Duration::from_millis(100);
 
 /// The overall result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,16 +16,38 @@ pub(crate) enum Verdict {
     Sound,
     /// Errors were found.
     Faulty,
+    /// No errors were found, but the latency was too high or events that were due were not sent.
+    TooSlow,
     /// The run ended early, for this reason.
     Incomplete(String),
 }
 
 impl Report {
+    /// Compares the run with its schedule and with the latency limit `p99_max`, and finds its bottleneck.
+    pub(crate) fn judge(&mut self, p99_max: Option<Duration>) {
+        let measured = self.times.as_ref().map(|times| &times.whole).filter(|whole| !whole.is_empty()).map(p99);
+        let shown = |latency: Duration| time(latency.as_nanos() as f64 / 1e3);
+        match (measured, p99_max) {
+            (Some(p99), Some(max)) if p99 > max => self.miss(format!("p99 {} exceeds {}", shown(p99), shown(max))),
+            (None, Some(_)) => self.miss("--p99 is set, but no latency was measured".into()),
+            _ => {}
+        }
+        self.bottleneck = self.schedule.as_ref().and_then(|schedule| {
+            schedule.bottleneck(measured.unwrap_or_default(), p99_max.unwrap_or(schedule.round_trip + ACCEPTABLE_DELAY))
+        });
+    }
+
+    /// Marks the run as too slow, for this reason.
+    pub(crate) fn miss(&mut self, what: String) {
+        self.misses.push(what);
+    }
+
     pub(crate) fn verdict(&self) -> Verdict {
         match &self.incomplete {
             Some(why) => Verdict::Incomplete(why.clone()),
-            None if self.sound => Verdict::Sound,
-            None => Verdict::Faulty,
+            None if !self.sound => Verdict::Faulty,
+            None if self.misses.is_empty() => Verdict::Sound,
+            None => Verdict::TooSlow,
         }
     }
 
@@ -26,11 +55,13 @@ impl Report {
     pub(super) fn verdict_text(&self) -> (&'static str, String) {
         let faults = self.faults.join(", ");
         match self.verdict() {
+            Verdict::Sound if self.conclusion.is_some() => ("PASSED", self.conclusion.clone().unwrap_or_default()),
             Verdict::Sound if self.delivered == 0 => {
                 ("PASSED", "all requests succeeded, and there were no deliveries to check".into())
             }
             Verdict::Sound => ("PASSED", "nothing lost, duplicated, out of order or damaged".into()),
-            Verdict::Faulty => ("FAILED", faults),
+            Verdict::Faulty => ("FAILED", [&self.faults[..], &self.misses].concat().join(", ")),
+            Verdict::TooSlow => ("TOO SLOW", self.misses.join(", ")),
             Verdict::Incomplete(why) => {
                 let part = "the results cover only part of the run";
                 if self.sound {

@@ -40,8 +40,7 @@ pub(super) fn run(
     let seen = fleet.finish();
     rig.finish(&mut report);
     report.compression(&seen);
-    report.percentiles("opening", &seen.opening);
-    report.curve("Time to open", &seen.opening);
+    report.times("opening", "Time to open", &seen.opening);
     // If every connection ended, the server has stopped: the run is incomplete rather than failed.
     let ended = rig.shared.ended.load(Ordering::SeqCst);
     if ended > 0 && ended != connections {

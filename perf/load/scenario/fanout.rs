@@ -36,14 +36,14 @@ pub(super) fn run(
     let late = late.map(Fleet::finish);
     let mut seen = fleet.finish();
     if let Some(late) = late {
-        report.figure("joined", late.opening.len() as f64);
+        report.figure("joined", late.opening.whole().len() as f64);
         seen.add(&late);
     }
     rig.finish(&mut report);
     report.figure("published", rig.shared.published().iter().sum::<u64>() as f64);
     report.seen(&seen, rig.expected(&seen));
     report.span(span);
-    report.latency(&seen.latency.whole(), &publishers.send_delay);
+    report.latency(&seen.latency, &publishers.stats.send_delay);
     rig.report_problems(&mut report);
     Ok(report)
 }

@@ -25,11 +25,11 @@ pub(super) fn run(
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
     let without = rig.publish(&mut publishers, &pace, "without subscriptions")?;
     report.run = "without subscriptions";
-    report.curve("Response time", &publishers.response_times);
+    report.curve("Response time", &publishers.stats.response_times.whole());
     if rig.has_ended_early() {
         rig.finish(&mut report);
         report.figure("events_per_s_without", without.whole().events_per_s());
-        report.timeline(without.timeline);
+        report.baseline(without);
         return Ok(report);
     }
     let memory = rig.server_memory();
@@ -45,11 +45,10 @@ pub(super) fn run(
     rig.finish(&mut report);
     report.seen(&seen, 0);
     report.compare_spans(&without, &with);
-    report.timeline(without.timeline);
+    report.baseline(without);
     report.run = "with subscriptions";
     report.span(with);
-    report.percentiles("answer", &publishers.response_times);
-    report.curve("Response time", &publishers.response_times);
+    report.times("answer", "Response time", &publishers.stats.response_times);
     rig.report_problems(&mut report);
     Ok(report)
 }

@@ -15,13 +15,12 @@ pub(super) fn run(common: &Common, load: &LoadArgs) -> Result<Report, Failure> {
     let span = rig.publish(&mut publishers, &pace, "publishing")?;
     rig.finish(&mut report);
     report.figure("published", span.sent as f64);
-    report.figure("megabytes_per_s", publishers.bytes as f64 / 1e6 / span.seconds);
+    report.figure("megabytes_per_s", publishers.stats.bytes as f64 / 1e6 / span.seconds);
     if let Some(cpu) = span.server_cpu.filter(|cpu| !cpu.is_zero()) {
-        report.figure("megabytes_per_server_cpu_s", publishers.bytes as f64 / 1e6 / cpu.as_secs_f64());
+        report.figure("megabytes_per_server_cpu_s", publishers.stats.bytes as f64 / 1e6 / cpu.as_secs_f64());
     }
     report.span(span);
-    report.percentiles("answer", &publishers.response_times);
-    report.curve("Response time", &publishers.response_times);
+    report.times("answer", "Response time", &publishers.stats.response_times);
     rig.report_problems(&mut report);
     Ok(report)
 }

@@ -1,5 +1,6 @@
 //! The scenarios, one per subcommand. Each turns its arguments into a report.
 
+mod capacity;
 mod connect;
 mod devices;
 mod fanout;
@@ -24,7 +25,8 @@ const SPARE_DESCRIPTORS: u64 = 32;
 pub(crate) fn planned(command: &Command) -> Duration {
     let paced = |pace: &PaceArgs, times: u32| pace.warmup + pace.duration * times;
     match command {
-        Command::Resume { cut_every: 0, .. } => Duration::ZERO,
+        Command::Capacity { time_limit, .. } => *time_limit,
+        Command::Resume { cut_every: 0, .. } | Command::Merge { .. } | Command::Man => Duration::ZERO,
         Command::Fanout { load, .. } | Command::Ingest { load } | Command::Resume { load, .. } => paced(&load.pace, 1),
         Command::Slow { load, .. } => paced(&load.pace, 1) * 2,
         Command::IdleMatch { load, .. } => paced(&load.pace, 2),
@@ -34,9 +36,45 @@ pub(crate) fn planned(command: &Command) -> Duration {
     }
 }
 
-/// Runs a scenario, unless it needs more than `descriptors` file descriptors.
+/// Runs and judges a scenario, unless it needs more than `descriptors` file descriptors.
 pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Result<Report, Failure> {
-    let needed = match command {
+    let needed = connections(command);
+    if needed + SPARE_DESCRIPTORS > descriptors {
+        return Err(Failure::Usage(format!(
+            "{needed} connections do not fit in the limit of {descriptors} file descriptors; raise `ulimit -Hn`"
+        )));
+    }
+    if !common.session_prefix.is_empty() && matches!(command, Command::Sessions { .. } | Command::Devices { .. }) {
+        return Err(Failure::Usage("--session-prefix applies only to the activity relay's scenarios".into()));
+    }
+    let mut report = match command {
+        // The search runs and judges each of its steps as a scenario.
+        Command::Capacity { consumers, load, time_limit } => {
+            return capacity::run(common, consumers, load, *time_limit, &|step, common| run(step, common, descriptors));
+        }
+        Command::Fanout { consumers, load, background } => fanout::run(common, consumers, load, background),
+        Command::Ingest { load } => ingest::run(common, load),
+        Command::Connect { consumers, ramp, hold } => connect::run(common, consumers, *ramp, *hold),
+        Command::Resume { consumers, load, preload, cut_every } => {
+            resume::run(common, consumers, load, *preload, *cut_every)
+        }
+        Command::Slow { consumers, load, stalled } => slow::run(common, consumers, load, *stalled),
+        Command::Sessions { sessions, pace } => sessions::run(common, sessions, pace),
+        Command::Devices { devices } => devices::run(common, devices),
+        Command::IdleMatch { load, subscriptions, per_connection, shape } => {
+            idle_match::run(common, load, *subscriptions, *per_connection, *shape)
+        }
+        Command::Merge { files } => Report::merged(files),
+        Command::Man => Err(Failure::Usage("`man` is not a scenario".into())),
+    }?;
+    report.judge(common.p99);
+    Ok(report)
+}
+
+/// Returns the number of connections that a scenario opens.
+fn connections(command: &Command) -> u64 {
+    match command {
+        Command::Capacity { .. } | Command::Merge { .. } | Command::Man => 0,
         Command::Fanout { consumers, load, background } => {
             [consumers.consumers, load.pace.publishers, background.quiet, background.joining(&load.pace)]
                 .map(u64::from)
@@ -55,25 +93,6 @@ pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Resul
         Command::Devices { devices } => devices.connections(),
         Command::IdleMatch { load, subscriptions, per_connection, .. } => {
             u64::from(load.pace.publishers) + u64::from(subscriptions.div_ceil(*per_connection))
-        }
-    };
-    if needed + SPARE_DESCRIPTORS > descriptors {
-        return Err(Failure::Usage(format!(
-            "{needed} connections do not fit in the limit of {descriptors} file descriptors; raise `ulimit -Hn`"
-        )));
-    }
-    match command {
-        Command::Fanout { consumers, load, background } => fanout::run(common, consumers, load, background),
-        Command::Ingest { load } => ingest::run(common, load),
-        Command::Connect { consumers, ramp, hold } => connect::run(common, consumers, *ramp, *hold),
-        Command::Resume { consumers, load, preload, cut_every } => {
-            resume::run(common, consumers, load, *preload, *cut_every)
-        }
-        Command::Slow { consumers, load, stalled } => slow::run(common, consumers, load, *stalled),
-        Command::Sessions { sessions, pace } => sessions::run(common, sessions, pace),
-        Command::Devices { devices } => devices::run(common, devices),
-        Command::IdleMatch { load, subscriptions, per_connection, shape } => {
-            idle_match::run(common, load, *subscriptions, *per_connection, *shape)
         }
     }
 }

@@ -88,10 +88,10 @@ pub(super) fn run(
     report.figure("published", rig.shared.published().iter().sum::<u64>() as f64);
     report.seen(&seen, rig.expected(&seen));
     report.span(span);
-    report.percentiles("opening", &seen.opening);
+    report.percentiles("opening", &seen.opening.whole());
     if live {
         // These latencies include the time that a consumer was disconnected.
-        report.latency(&seen.latency.whole(), &publishers.send_delay);
+        report.latency(&seen.latency, &publishers.stats.send_delay);
     }
     rig.report_problems(&mut report);
     Ok(report)

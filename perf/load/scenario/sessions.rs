@@ -55,12 +55,12 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     if let Some(without) = without {
         report.compare_spans(&without, &span);
         report.run = "without non-matching subscriptions";
-        report.timeline(without.timeline);
+        report.baseline(without);
         report.run = "with non-matching subscriptions";
     }
     report.span(span);
-    report.percentiles("answer", &publishers.response_times);
-    report.latency(&seen.latency.whole(), &publishers.send_delay);
+    report.percentiles("answer", &publishers.stats.response_times.whole());
+    report.latency(&seen.latency, &publishers.stats.send_delay);
     rig.report_problems(&mut report);
     Ok(report)
 }

@@ -100,12 +100,12 @@ fn load_once(
     }
     if stalled == 0 {
         report.update_verdict(&seen.tally);
-        report.timeline(span.timeline);
+        report.baseline(span);
         report.curve("Latency", &seen.latency.whole());
     } else {
         report.seen(&seen, rig.expected(&seen));
         report.span(span);
-        report.latency(&seen.latency.whole(), &publishers.send_delay);
+        report.latency(&seen.latency, &publishers.stats.send_delay);
     }
     rig.report_problems(report);
     Ok(seen)

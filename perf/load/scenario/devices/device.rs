@@ -8,6 +8,7 @@ use hdrhistogram::Histogram;
 use super::template::MessageId;
 use crate::load::check::Tally;
 use crate::load::consumers::Link;
+use crate::load::latencies::{self, Latencies};
 use crate::load::span::nanoseconds;
 
 /// The number of latest updates whose send times each desktop remembers.
@@ -27,6 +28,8 @@ pub(super) struct Device {
     /// The number of its latest message.
     pub(super) count: u64,
     pub(super) calling: CallState,
+    /// When its next call was scheduled. The call cannot be sent earlier, even if it is overdue.
+    pub(super) scheduled_at: Instant,
     /// The call that was in flight when its connection was dropped. The reply may or may not arrive.
     pub(super) dropped_call: Option<MessageId>,
     /// For a phone, the latest call that its desktop received.
@@ -66,6 +69,7 @@ impl Device {
             resume_token: None,
             count: 0,
             calling: CallState::Idle,
+            scheduled_at: Instant::now(),
             dropped_call: None,
             last_call: 0,
             last_broadcast: 0,
@@ -115,8 +119,13 @@ pub(super) struct DeviceStats {
     pub(super) refused: u64,
     pub(super) drops: u64,
     /// From a call's or event's scheduled time to the reply or the event's receipt.
-    pub(super) latency: Histogram<u64>,
-    /// From a message's scheduled time to its sending.
+    pub(super) latency: Latencies,
+    /// When measuring began, and the shortest time from sending a call to its reply.
+    began: Instant,
+    pub(super) round_trip: Option<Duration>,
+    /// Calls and events that were due but never sent.
+    pub(super) not_sent: u64,
+    /// From when a message could be sent until it was sent.
     pub(super) send_delay: Histogram<u64>,
     /// From connecting to being registered.
     pub(super) registering: Histogram<u64>,
@@ -133,17 +142,24 @@ impl DeviceStats {
             tally: Tally::default(),
             refused: 0,
             drops: 0,
-            latency: nanoseconds(),
+            latency: Latencies::new(),
+            began: Instant::now(),
+            round_trip: None,
+            not_sent: 0,
             send_delay: nanoseconds(),
             registering: nanoseconds(),
             lateness: nanoseconds(),
             outdated: nanoseconds(),
         }
     }
+
+    /// Records the latency of a call or an event that was `due`, and arrives `now`.
+    pub(super) fn record_latency(&mut self, due: Instant, now: Instant) {
+        let [since_start, latency] = [due.saturating_duration_since(self.began), now.saturating_duration_since(due)];
+        self.latency.record(since_start.as_nanos() as u64, latency.as_nanos() as u64);
+    }
 }
 
 pub(super) fn record(histogram: &mut Histogram<u64>, time: Duration) {
-    // The histogram resizes automatically, so this cannot fail.
-    let recorded = histogram.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-    debug_assert!(recorded.is_ok());
+    latencies::record(histogram, u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
 }

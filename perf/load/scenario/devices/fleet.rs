@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::io;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token};
@@ -14,6 +13,8 @@ use super::template::{MessageId, MessageTemplate};
 use crate::load::arguments::{Common, DeviceArgs, Frequency, Kind};
 use crate::load::consumers::{Link, LinkStatus};
 use crate::load::failure::Failure;
+use crate::load::schedule::OVERDUE_GRACE;
+use crate::load::span::{SLICE, Timeline};
 
 /// Maximum connections that are not yet registered, to stay below any server's accept backlog.
 const OPENING_MAX: usize = 64;
@@ -102,6 +103,10 @@ pub(super) struct Fleet<'a> {
     waiting: VecDeque<usize>,
     pub(super) registered: usize,
     pub(super) is_working: bool,
+    /// When the working phase ended.
+    ended: Option<Instant>,
+    /// Samples the rates while a phase is measured.
+    pub(super) timeline: Option<Timeline<'a>>,
     pub(super) templates: MessageTemplates,
     buffer: Vec<u8>,
     pub(super) seen: DeviceStats,
@@ -132,6 +137,8 @@ impl<'a> Fleet<'a> {
             devices,
             registered: 0,
             is_working: false,
+            ended: None,
+            timeline: None,
             templates: MessageTemplates::new(arguments),
             buffer: vec![0; BUFFER_BYTES],
             seen: DeviceStats::new(),
@@ -196,12 +203,14 @@ impl<'a> Fleet<'a> {
         self.run_until(Instant::now() + time, |_| false)
     }
 
-    /// Stops sending and waits for messages in flight. Those that time out count as lost.
+    /// Sends what is overdue, and waits for messages in flight. Those that time out count as lost.
     pub(super) fn finish(&mut self) -> Result<(), Failure> {
+        let (all, end) = (self.devices.len(), Instant::now());
         self.is_working = false;
-        let all = self.devices.len();
-        let until = Instant::now() + self.common.patience;
-        self.run_until(until, |fleet| fleet.registered == all && fleet.outstanding() == 0)?;
+        self.ended = Some(end);
+        let until = end + self.common.patience;
+        let has_overdue = |fleet: &Self| fleet.scheduled.peek().is_some_and(|Reverse((at, _))| *at < end);
+        self.run_until(until, |fleet| fleet.registered == all && !has_overdue(fleet) && fleet.outstanding() == 0)?;
         if self.arguments.updates > 0.0 {
             // Send a final update, which every phone must receive even if it missed earlier ones.
             self.run_for(2 * super::PAUSE)?;
@@ -249,8 +258,11 @@ impl<'a> Fleet<'a> {
                 self.scheduled.pop();
                 self.run_task(at, task);
             }
+            if let Some(timeline) = &mut self.timeline {
+                timeline.sample(self.seen.sent, self.seen.tally.delivered);
+            }
             let next = self.scheduled.peek().map_or(until, |Reverse((at, _))| until.min(*at));
-            let sleep = next.saturating_duration_since(Instant::now()).saturating_sub(POLL_TIMEOUT_MARGIN);
+            let sleep = next.saturating_duration_since(Instant::now()).saturating_sub(POLL_TIMEOUT_MARGIN).min(SLICE);
             match self.poll.poll(&mut events, Some(sleep)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     return Err(Failure::Local("polling", error));
@@ -274,7 +286,7 @@ impl<'a> Fleet<'a> {
     }
 
     pub(super) fn is_interrupted(&self) -> bool {
-        self.common.interrupted.load(Ordering::SeqCst)
+        self.common.is_interrupted()
     }
 
     pub(super) fn schedule(&mut self, at: Instant, task: Task) {
@@ -282,9 +294,29 @@ impl<'a> Fleet<'a> {
     }
 
     pub(super) fn schedule_call(&mut self, phone: usize, at: Instant) {
-        if self.is_working && self.arguments.calls != Frequency::Never {
+        if (self.is_working || self.ended.is_some()) && self.arguments.calls != Frequency::Never {
             self.devices[phone].calling = CallState::Due(at);
+            self.devices[phone].scheduled_at = Instant::now();
             self.schedule(at, Task::Call(phone));
+        }
+    }
+
+    /// Returns whether a message that is due `at` may be sent now. If it is too late for that, counts the message and
+    /// its successors, which follow every `period`, as not sent. A zero period means that there is no schedule.
+    fn may_send(&mut self, at: Instant, period: Duration) -> bool {
+        let Some(end) = self.ended.filter(|end| at < *end && !period.is_zero()) else { return self.is_working };
+        let is_in_time = end.elapsed() < OVERDUE_GRACE;
+        if !is_in_time {
+            self.seen.not_sent += (end - at).div_duration_f64(period).ceil() as u64;
+        }
+        is_in_time
+    }
+
+    /// Returns the interval between an account's broadcasts.
+    fn broadcast_period(&self) -> Duration {
+        match self.arguments.events {
+            Frequency::PerSecond(rate) => Duration::from_secs_f64(1.0 / rate),
+            _ => Duration::ZERO,
         }
     }
 
@@ -308,7 +340,7 @@ impl<'a> Fleet<'a> {
                 self.update(desktop, at);
                 self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.updates), task);
             }
-            Task::Broadcast(account) if self.is_working => self.broadcast(account, at),
+            Task::Broadcast(account) => self.broadcast(account, at),
             Task::Drop if self.is_working => {
                 self.drop_one();
                 self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.drops), task);
@@ -329,15 +361,17 @@ impl<'a> Fleet<'a> {
     }
 
     fn call(&mut self, phone: usize, at: Instant) {
-        let device = &mut self.devices[phone];
-        if device.calling != CallState::Due(at) || device.registered_at.is_none() || !self.is_working {
+        let device = &self.devices[phone];
+        let is_due = device.calling == CallState::Due(at) && device.registered_at.is_some();
+        if !is_due || !self.may_send(at, self.call_period()) {
             return;
         }
+        let device = &mut self.devices[phone];
         let (number, sent) = (device.next_number(phone), Instant::now());
         device.calling = CallState::Open { number, due: at, sent };
         self.seen.sent += 1;
         if self.arguments.calls != Frequency::Always {
-            record(&mut self.seen.send_delay, sent - at);
+            record(&mut self.seen.send_delay, sent - at.max(device.scheduled_at));
         }
         self.send(phone, |templates, out| templates.call.push(out, number, b""));
     }
@@ -359,6 +393,9 @@ impl<'a> Fleet<'a> {
         let desktop = account * each;
         if self.broadcasts[account].is_some_and(|broadcast| broadcast.awaited > 0) {
             // `on_event` schedules the next broadcast once all devices have this one.
+            return;
+        }
+        if !self.may_send(at, self.broadcast_period()) {
             return;
         }
         let number = self.devices[desktop].next_number(desktop);

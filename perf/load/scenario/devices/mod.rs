@@ -9,12 +9,14 @@ mod template;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::load::arguments::{Common, DeviceArgs, Kind};
+use crate::load::arguments::{Common, DeviceArgs, Frequency, Kind};
 use crate::load::failure::Failure;
+use crate::load::network::Congestion;
 use crate::load::process;
 use crate::load::report::Report;
 use crate::load::rig::processors;
-use crate::load::span::Span;
+use crate::load::schedule::{Schedule, p99};
+use crate::load::span::{Span, Timeline};
 
 use fleet::Fleet;
 
@@ -41,10 +43,11 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
     // Errors during the warm-up still count.
     let early = std::mem::replace(&mut fleet.seen, device::DeviceStats::new()).tally;
     fleet.devices.iter_mut().for_each(|device| device.updates_seen = 0);
-    let span = measured(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
+    let mut span = measured(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
     report.memory(before, memory(), arguments.connections());
     let slowest = fleet.slowest() as f64 / span.seconds;
     fleet.finish()?;
+    span.schedule = schedule(&fleet, span.runnable);
     let mut wrong = 0;
     if fleet.is_interrupted() {
         report.incomplete = Some("interrupted".into());
@@ -72,19 +75,44 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
     Ok(report)
 }
 
+/// Returns how well the run kept to its schedule, if calls or events had a rate.
+fn schedule(fleet: &Fleet<'_>, runnable: f64) -> Option<Schedule> {
+    let has_rate =
+        [fleet.arguments.calls, fleet.arguments.events].iter().any(|it| matches!(it, Frequency::PerSecond(_)));
+    let period = fleet.call_period();
+    let is_outrun = fleet.seen.round_trip.is_some_and(|round_trip| !period.is_zero() && round_trip > period);
+    let too_few =
+        "each phone waits for its reply, so too few phones make this many calls; raise --phones or --accounts";
+    has_rate.then(|| Schedule {
+        generator_limit: is_outrun.then_some(too_few),
+        not_sent: fleet.seen.not_sent,
+        is_stalled: fleet.seen.tally.lost > 0,
+        is_interrupted: fleet.is_interrupted(),
+        send_delay: p99(&fleet.seen.send_delay),
+        runnable,
+        round_trip: fleet.seen.round_trip.unwrap_or_default(),
+        congestion: Congestion::default(),
+    })
+}
+
 /// Runs `act` and measures its traffic and CPU use.
 fn measured<'a>(
-    common: &Common,
+    common: &'a Common,
     fleet: &mut Fleet<'a>,
     act: impl FnOnce(&mut Fleet<'a>) -> Result<(), Failure>,
 ) -> Result<Span, Failure> {
-    let cpu = || ((!common.pid.is_empty()).then(|| process::cpu(&common.pid)), process::this_thread_cpu());
+    let cpu = || ((!common.pid.is_empty()).then(|| process::cpu(&common.pid)), process::this_thread());
     let (began, (server, own)) = (Instant::now(), cpu());
     let (sent, delivered) = (fleet.seen.sent, fleet.seen.tally.delivered);
+    fleet.timeline = Some(Timeline::new(&common.pid, began, sent, delivered, server.unwrap_or_default()));
     act(fleet)?;
     let (seconds, (server_now, own_now)) = (began.elapsed().as_secs_f64(), cpu());
-    let busy = own_now.saturating_sub(own).as_secs_f64() / seconds;
+    let own = own_now.since(own);
+    let busy = own.running.as_secs_f64() / seconds;
     Ok(Span {
+        began: SystemTime::now().checked_sub(began.elapsed()),
+        runnable: (own.running + own.waiting).as_secs_f64() / seconds,
+        timeline: fleet.timeline.take().map(|timeline| timeline.slices).unwrap_or_default(),
         seconds,
         sent: fleet.seen.sent - sent,
         delivered: fleet.seen.tally.delivered - delivered,

@@ -74,10 +74,11 @@ impl Fleet<'_> {
     fn on_reply(&mut self, index: usize, number: MessageId) -> Option<()> {
         let phone = &mut self.devices[index];
         match phone.calling {
-            CallState::Open { number: open, due, .. } if open == number => {
+            CallState::Open { number: open, due, sent } if open == number => {
                 phone.calling = CallState::Idle;
                 let now = Instant::now();
-                record(&mut self.seen.latency, now - due);
+                self.seen.record_latency(due, now);
+                self.seen.round_trip = Some(self.seen.round_trip.map_or(now - sent, |time| time.min(now - sent)));
                 self.seen.tally.delivered += 1;
                 let next = if self.arguments.calls == Frequency::Always { now } else { due + self.call_period() };
                 self.schedule_call(index, next);
@@ -120,7 +121,7 @@ impl Fleet<'_> {
         broadcast.awaited = broadcast.awaited.checked_sub(1)?;
         self.seen.tally.delivered += 1;
         let now = Instant::now();
-        record(&mut self.seen.latency, now.saturating_duration_since(broadcast.at));
+        self.seen.record_latency(broadcast.at, now);
         if broadcast.awaited == 0 {
             let next = match self.arguments.events {
                 Frequency::PerSecond(rate) => broadcast.at + Duration::from_secs_f64(1.0 / rate),

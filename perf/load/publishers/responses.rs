@@ -1,0 +1,101 @@
+//! Decodes the pipelined HTTP responses to a publisher's requests.
+
+use crate::load::decode::ProtocolError;
+use crate::load::decode::http::{Body, HeadReader};
+
+/// The part of an error response that is kept.
+const TEXT_BYTES_MAX: usize = 1024;
+/// Some servers announce with this status that they close an idle connection.
+const REQUEST_TIMEOUT: u16 = 408;
+
+/// The responses in some input.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Answers {
+    pub(super) accepted: usize,
+    /// The status and text of the first error response.
+    pub(super) refused: Option<(u16, String)>,
+    /// Whether the server will answer no further request on this connection.
+    pub(super) is_closing: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct HttpResponses {
+    head: HeadReader,
+    response: Option<PartialResponse>,
+}
+
+#[derive(Debug)]
+struct PartialResponse {
+    status: u16,
+    is_last: bool,
+    body: Body,
+    text: Vec<u8>,
+}
+
+impl HttpResponses {
+    /// Adds the responses that `input` completes to `answers`.
+    pub(super) fn feed(&mut self, mut input: &[u8], answers: &mut Answers) -> Result<(), ProtocolError> {
+        while !input.is_empty() && !answers.is_closing {
+            if self.response.is_none() {
+                let Some((head, after)) = self.head.feed(input)? else { break };
+                input = after;
+                let is_last = head.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
+                self.response =
+                    Some(PartialResponse { status: head.status, is_last, body: head.body()?, text: Vec::new() });
+            }
+            let Some(PartialResponse { status, is_last, body, text }) = &mut self.response else { break };
+            let is_accepted = (200..300).contains(status);
+            while !input.is_empty() && !body.is_done() {
+                let piece = body.next(&mut input)?;
+                if !is_accepted && text.len() < TEXT_BYTES_MAX {
+                    text.extend_from_slice(piece);
+                }
+            }
+            // A proxy's error page may have no length, and then ends with the connection.
+            if body.is_done() || matches!(body, Body::UntilClose) {
+                answers.is_closing = *is_last || *status == REQUEST_TIMEOUT;
+                if is_accepted {
+                    answers.accepted += 1;
+                } else if *status != REQUEST_TIMEOUT {
+                    answers.refused.get_or_insert_with(|| (*status, String::from_utf8_lossy(text).trim().to_owned()));
+                }
+                self.response = None;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ACCEPTED: &str = "HTTP/1.1 202 Accepted\r\nContent-Length: 14\r\n\r\n{\"accepted\":1}";
+
+    fn assert_answers(responses: &[&str], expected: &Answers) {
+        let input = responses.concat().into_bytes();
+        for piece in 1..=input.len() {
+            let (mut responses, mut answers) = (HttpResponses::default(), Answers::default());
+            for cut in input.chunks(piece) {
+                responses.feed(cut, &mut answers).unwrap();
+            }
+            assert_eq!(&answers, expected, "pieces of {piece}");
+        }
+    }
+
+    #[test]
+    fn responses_are_counted_at_any_split_and_the_first_refusal_is_kept() {
+        let refused = "HTTP/1.1 400 Bad Request\r\nContent-Length: 5\r\n\r\nwrong";
+        let empty = "HTTP/1.1 204 No Content\r\n\r\n";
+        let expected = Answers { accepted: 3, refused: Some((400, "wrong".to_owned())), is_closing: false };
+        assert_answers(&[ACCEPTED, empty, refused, ACCEPTED], &expected);
+    }
+
+    #[test]
+    fn a_last_response_or_an_idle_timeout_closes_the_connection() {
+        let last = "HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+        assert_answers(&[ACCEPTED, last], &Answers { accepted: 2, refused: None, is_closing: true });
+        let timeout = "HTTP/1.1 408 Request Time-out\r\nContent-Length: 4\r\n\r\nidle";
+        assert_answers(&[ACCEPTED, timeout], &Answers { accepted: 1, refused: None, is_closing: true });
+    }
+}

@@ -1,0 +1,62 @@
+//! The rate and the latency of each second of a run.
+
+use std::collections::BTreeMap;
+
+use hdrhistogram::Histogram;
+use serde::Serialize;
+
+use super::Report;
+use super::figure::{shown, time};
+
+/// The times that a scenario measures, such as delivery latency.
+#[derive(Debug)]
+pub(crate) struct Times {
+    pub(super) title: &'static str,
+    pub(super) whole: Histogram<u64>,
+    /// By the second of the run in which the event was due.
+    pub(super) seconds: BTreeMap<u64, Histogram<u64>>,
+}
+
+/// One second of a run.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Second {
+    pub(super) second: u64,
+    /// Events sent and deliveries made in this second.
+    events: Option<u64>,
+    deliveries: Option<u64>,
+    /// The number of latencies of events that were due in this second.
+    samples: u64,
+    pub(super) p50_us: Option<f64>,
+    pub(super) p99_us: Option<f64>,
+    max_us: Option<f64>,
+}
+
+impl Report {
+    pub(super) fn seconds(&self) -> Vec<Second> {
+        let counted = (0..).zip(&self.counts_by_second).map(|(second, &[events, deliveries])| {
+            (second, Second { second, events: Some(events), deliveries: Some(deliveries), ..Second::default() })
+        });
+        let mut seconds: BTreeMap<u64, Second> = counted.collect();
+        for (&second, times) in self.times.iter().flat_map(|times| &times.seconds) {
+            let row = seconds.entry(second).or_insert_with(|| Second { second, ..Second::default() });
+            row.samples = times.len();
+            [row.p50_us, row.p99_us, row.max_us] = [50.0, 99.0, 100.0].map(|percentile| micros(times, percentile));
+        }
+        seconds.into_values().collect()
+    }
+}
+
+impl Second {
+    pub(super) const HEADINGS: [&str; 6] = ["Second", "Events", "Deliveries", "p50", "p99", "Longest"];
+
+    pub(super) fn cells(&self) -> [String; 6] {
+        let count = |count: Option<u64>| count.map_or("–".into(), |count| shown(count as f64));
+        let [p50, p99, max] = [self.p50_us, self.p99_us, self.max_us].map(|micros| micros.map_or("–".into(), time));
+        [self.second.to_string(), count(self.events), count(self.deliveries), p50, p99, max]
+    }
+}
+
+/// Returns a percentile of a histogram of nanoseconds, unless the histogram is empty.
+pub(super) fn micros(times: &Histogram<u64>, percentile: f64) -> Option<f64> {
+    (!times.is_empty()).then(|| times.value_at_percentile(percentile) as f64 / 1e3)
+}

@@ -1,0 +1,66 @@
+//! The runs of a search for the capacity.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::figure::{shown, time};
+use super::seconds::micros;
+use super::{Report, Verdict};
+use crate::load::schedule::Bottleneck;
+
+/// All runs of a search, in order.
+#[derive(Debug)]
+pub(crate) struct Steps {
+    /// What the loads count.
+    pub(crate) unit: &'static str,
+    /// The latency limit.
+    pub(crate) p99: Duration,
+    pub(crate) steps: Vec<Step>,
+}
+
+/// One run at one load.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Step {
+    pub(crate) load: u32,
+    /// Whether this is one of the longer runs.
+    pub(crate) confirms: bool,
+    pub(crate) p50_us: Option<f64>,
+    pub(crate) p99_us: Option<f64>,
+    /// Why the load was too much, if it was.
+    pub(crate) miss: Option<String>,
+    pub(crate) bottleneck: Option<Bottleneck>,
+}
+
+impl Step {
+    pub(super) const HEADINGS: [&str; 4] = ["Load", "p50", "p99", "Result"];
+
+    /// Summarizes a run that has been [judged](Report::judge).
+    pub(crate) fn of(load: u32, confirms: bool, report: &Report) -> Self {
+        let percentile = |percentile| report.times.as_ref().and_then(|times| micros(&times.whole, percentile));
+        let miss = match report.verdict() {
+            Verdict::Sound if report.dropped > 0 => Some(format!("the server dropped {} events", report.dropped)),
+            Verdict::Sound => None,
+            Verdict::Incomplete(why) => Some(why),
+            Verdict::Faulty | Verdict::TooSlow => Some(report.verdict_text().1),
+        };
+        let bottleneck = miss.as_ref().map(|_| report.bottleneck.as_ref().map_or(Bottleneck::Server, |found| found.0));
+        Self { load, confirms, p50_us: percentile(50.0), p99_us: percentile(99.0), miss, bottleneck }
+    }
+
+    pub(super) fn cells(&self) -> [String; 4] {
+        let [p50, p99] = [self.p50_us, self.p99_us].map(|micros| micros.map_or("–".into(), time));
+        let run = if self.confirms { " in a longer run" } else { "" };
+        let result = match self.miss.as_ref().zip(self.bottleneck) {
+            Some((miss, bottleneck)) => format!("failed{run}: {miss} ({})", bottleneck.name()),
+            None => format!("passed{run}"),
+        };
+        [shown(self.load.into()), p50, p99, result]
+    }
+
+    /// Returns the step as one line of text.
+    pub(crate) fn line(&self, unit: &str) -> String {
+        let [load, _, p99, result] = self.cells();
+        format!("{load:>9} {unit}  p99 {p99:>8}  {result}")
+    }
+}

@@ -1,0 +1,134 @@
+//! Chooses the loads that `capacity` tries.
+//!
+//! The load doubles until it fails, or halves until it passes. Bisection then narrows the range, and a longer run
+//! confirms the highest load that passed. If that run fails, the load goes down in growing steps until one passes.
+
+/// Bisection ends when the load that failed is at most this many times the load that passed.
+const PRECISION: f64 = 1.05;
+/// The step down after a failed confirmation doubles after this many failures.
+const FAILURES_PER_DOUBLING: u32 = 3;
+
+/// One run of the search.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Trial {
+    pub(super) load: u32,
+    /// Whether this is a longer run, which ends the search if it passes.
+    pub(super) confirms: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Search {
+    start: u32,
+    max: u32,
+    /// The highest load that passed, and the lowest that failed.
+    passed: Option<u32>,
+    failed: Option<u32>,
+    failed_confirmations: u32,
+    is_confirmed: bool,
+}
+
+impl Search {
+    /// Starts a search among the loads from 1 to `max`.
+    pub(super) fn new(start: u32, max: u32) -> Self {
+        Self {
+            start: start.clamp(1, max),
+            max,
+            passed: None,
+            failed: None,
+            failed_confirmations: 0,
+            is_confirmed: false,
+        }
+    }
+
+    /// Returns the next run, or `None` at the end. With `hurry`, it confirms the best load so far if there is one.
+    pub(super) fn next(&self, hurry: bool) -> Option<Trial> {
+        let trial = |load| Some(Trial { load, confirms: false });
+        let confirmation = |load| (load > 0).then_some(Trial { load, confirms: true });
+        match (self.passed, self.failed) {
+            _ if self.is_confirmed => None,
+            (_, Some(failed)) if self.failed_confirmations > 0 => {
+                let doublings = (self.failed_confirmations - 1) / FAILURES_PER_DOUBLING;
+                let step = ((PRECISION - 1.0) * 2_f64.powf(doublings.into())).min(0.5);
+                confirmation((f64::from(failed) * (1.0 - step)) as u32)
+            }
+            (None, None) => trial(self.start),
+            (None, Some(failed)) => trial(failed / 2).filter(|_| failed > 1),
+            (Some(passed), _) if hurry || self.is_precise() => confirmation(passed),
+            (Some(passed), None) => trial(passed.saturating_mul(2).min(self.max)),
+            (Some(passed), Some(failed)) => {
+                let middle = (f64::from(passed) * f64::from(failed)).sqrt() as u32;
+                trial(middle.clamp(passed + 1, failed - 1))
+            }
+        }
+    }
+
+    pub(super) fn record(&mut self, Trial { load, confirms }: Trial, has_passed: bool) {
+        *(if has_passed { &mut self.passed } else { &mut self.failed }) = Some(load);
+        self.is_confirmed = confirms && has_passed;
+        self.failed_confirmations += u32::from(confirms && !has_passed);
+    }
+
+    /// Returns whether no further short run could improve the result by much.
+    pub(super) fn is_precise(&self) -> bool {
+        match (self.passed, self.failed) {
+            (Some(passed), Some(failed)) => {
+                self.failed_confirmations > 0
+                    || failed - 1 <= passed
+                    || f64::from(failed) <= f64::from(passed) * PRECISION
+            }
+            (passed, _) => passed == Some(self.max),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Searches a server that carries `short` in a short run and `long` in a longer one. Returns the confirmed load and
+    /// the number of runs.
+    fn search(start: u32, max: u32, short: u32, long: u32) -> (Option<u32>, usize) {
+        let (mut search, mut confirmed, mut runs) = (Search::new(start, max), None, 0);
+        while let Some(trial) = search.next(false) {
+            assert!((1..=max).contains(&trial.load) && runs < 100, "{trial:?} in run {runs}");
+            let has_passed = trial.load <= if trial.confirms { long } else { short };
+            confirmed = (has_passed && trial.confirms).then_some(trial.load);
+            search.record(trial, has_passed);
+            runs += 1;
+        }
+        (confirmed, runs)
+    }
+
+    proptest! {
+        #[test]
+        fn the_result_is_just_below_the_capacity_even_if_short_runs_carry_more(
+            start in 1_u32..100_000,
+            exponent in 0.0..6.0_f64,
+            excess in 1.0..1.15_f64,
+        ) {
+            let capacity = 10_f64.powf(exponent) as u32;
+            let (found, runs) = search(start, 10_000_000, (f64::from(capacity) * excess) as u32, capacity);
+            let found = found.unwrap();
+            prop_assert!(found <= capacity && f64::from(found) >= 0.9 * f64::from(capacity), "{found} for {capacity}");
+            prop_assert!(runs <= 30);
+        }
+    }
+
+    #[test]
+    fn the_search_ends_at_both_bounds() {
+        assert_eq!(search(10, 100, u32::MAX, u32::MAX).0, Some(100));
+        assert_eq!(search(10, 100, 0, 0).0, None);
+        assert_eq!(search(10, 100, 50, 0).0, None);
+    }
+
+    #[test]
+    fn a_search_in_a_hurry_confirms_what_it_has() {
+        let mut search = Search::new(10, 1000);
+        assert_eq!(search.next(true), Some(Trial { load: 10, confirms: false }));
+        search.record(Trial { load: 10, confirms: false }, true);
+        assert_eq!(search.next(true), Some(Trial { load: 10, confirms: true }));
+        assert!(!search.is_precise());
+    }
+}

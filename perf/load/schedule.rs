@@ -1,0 +1,128 @@
+//! How well a phase kept to its schedule, and what held it back.
+
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+use serde::Serialize;
+
+use super::network::Congestion;
+
+/// How long after the end of a phase an overdue event may still be sent. Later ones are reported as not sent.
+pub(crate) const OVERDUE_GRACE: Duration = Duration::from_secs(1);
+/// The fraction of the time from which a thread that runs or waits for a CPU counts as saturated.
+pub(crate) const BUSY: f64 = 0.9;
+/// The queueing delay and the packet loss from which the network counts as congested.
+const QUEUEING_MAX: Duration = Duration::from_millis(5);
+const LOSS_MAX: f64 = 0.01;
+
+/// The measurements of a phase in which events were due at set times.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Schedule {
+    /// Events that were due but never sent.
+    pub(crate) not_sent: u64,
+    /// Whether events were still undelivered at the end, or had been dropped.
+    pub(crate) is_stalled: bool,
+    /// Whether a signal or the time limit ended the phase, so that its last events had no chance to be sent.
+    pub(crate) is_interrupted: bool,
+    /// Set if the generator's settings cannot produce the load, with the reason.
+    pub(crate) generator_limit: Option<&'static str>,
+    /// The p99 of the time from when the generator could send an event until it did.
+    pub(crate) send_delay: Duration,
+    /// The fraction of the time in which the generator's busiest thread ran or waited for a CPU.
+    pub(crate) runnable: f64,
+    /// The time for a trivial request without load.
+    pub(crate) round_trip: Duration,
+    pub(crate) congestion: Congestion,
+}
+
+/// The part of a test that limited it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Bottleneck {
+    Server,
+    Network,
+    Generator,
+}
+
+impl Bottleneck {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::Network => "network",
+            Self::Generator => "generator",
+        }
+    }
+}
+
+impl Schedule {
+    /// Returns what caused the latency `p99`, and the evidence for it. Returns `None` if all events went out and
+    /// arrived, with a p99 of at most `acceptable`.
+    pub(crate) fn bottleneck(&self, p99: Duration, acceptable: Duration) -> Option<(Bottleneck, String)> {
+        let lacks_events = (self.not_sent > 0 || self.is_stalled) && !self.is_interrupted;
+        if !lacks_events && p99 <= acceptable {
+            return None;
+        }
+        // Events that never arrived have no latency, but were at least this late.
+        let delay = if lacks_events { p99.max(OVERDUE_GRACE) } else { p99 };
+        let Self { send_delay, runnable, round_trip, congestion: Congestion { queueing, loss }, .. } = *self;
+        Some(if let Some(reason) = self.generator_limit {
+            (Bottleneck::Generator, reason.into())
+        } else if runnable >= BUSY {
+            (
+                Bottleneck::Generator,
+                "a thread of aep-load needed all of a CPU; give aep-load more or faster CPUs".into(),
+            )
+        } else if send_delay * 2 >= delay {
+            (Bottleneck::Generator, format!("aep-load itself sent events {send_delay:.1?} late (p99)"))
+        } else if round_trip * 2 >= delay || round_trip > acceptable {
+            (Bottleneck::Network, format!("a round trip takes {round_trip:.1?} even without load"))
+        } else if queueing >= QUEUEING_MAX {
+            (Bottleneck::Network, format!("under load, a TCP handshake took {queueing:.1?} longer"))
+        } else if loss >= LOSS_MAX {
+            (Bottleneck::Network, format!("{:.1} % of TCP segments were lost or reordered", loss * 100.0))
+        } else {
+            (
+                Bottleneck::Server,
+                "it, or a proxy in front of it, fell behind while the network and aep-load had time to spare".into(),
+            )
+        })
+    }
+}
+
+/// Returns the 99th percentile of a histogram of nanoseconds.
+pub(crate) fn p99(nanoseconds: &Histogram<u64>) -> Duration {
+    Duration::from_nanos(nanoseconds.value_at_percentile(99.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    #[test]
+    fn the_bottleneck_is_the_part_that_explains_the_delay() {
+        use Bottleneck::{Generator, Network, Server};
+        let calm = || Schedule { send_delay: ms(3), round_trip: ms(20), runnable: 0.5, ..Schedule::default() };
+        let congested = |queueing, loss| Schedule { congestion: Congestion { queueing, loss }, ..calm() };
+        for (schedule, p99, expected) in [
+            (calm(), 25, None),
+            (Schedule { runnable: 1.0, ..calm() }, 25, None),
+            (Schedule { not_sent: 1, is_interrupted: true, ..calm() }, 25, None),
+            (calm(), 35, Some(Network)),
+            (calm(), 500, Some(Server)),
+            (Schedule { not_sent: 1, ..calm() }, 5, Some(Server)),
+            (Schedule { is_stalled: true, ..calm() }, 5, Some(Server)),
+            (Schedule { runnable: 0.95, ..calm() }, 500, Some(Generator)),
+            (Schedule { send_delay: ms(300), ..calm() }, 500, Some(Generator)),
+            (congested(ms(40), 0.0), 500, Some(Network)),
+            (congested(ms(1), 0.03), 500, Some(Network)),
+            (congested(ms(1), 0.001), 500, Some(Server)),
+        ] {
+            let found = schedule.bottleneck(ms(p99), ms(30)).map(|(bottleneck, _)| bottleneck);
+            assert_eq!(found, expected, "{schedule:?} with {p99} ms");
+        }
+    }
+}

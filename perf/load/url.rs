@@ -1,0 +1,118 @@
+//! Parses the URL of a server, and chooses one of its addresses.
+
+use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::time::Duration;
+
+use ureq::http::Uri;
+
+/// How long one of a host's several addresses may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A URL that ends with one of these routes stands for the relay that serves it.
+const ROUTES: [&str; 3] = ["/events", "/socket", "/stream"];
+
+/// The URL of a server that listens on TCP.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ServerUrl {
+    pub(crate) is_secure: bool,
+    /// The name or IP address, without brackets.
+    pub(crate) host: String,
+    port: u16,
+    /// The value of the `Host` header.
+    pub(crate) authority: String,
+    /// The path under which a proxy serves the relay's routes: empty, or like `/relay`.
+    pub(crate) base_path: String,
+}
+
+impl ServerUrl {
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
+        let invalid = || format!("{url} is not http://HOST[:PORT][/PATH], https://HOST[:PORT][/PATH] or unix:/PATH");
+        let with_scheme = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
+        let uri: Uri = with_scheme.parse().map_err(|_| invalid())?;
+        let (is_secure, default_port) = match uri.scheme_str() {
+            Some("http" | "ws") => (false, 80),
+            Some("https" | "wss") => (true, 443),
+            Some("nats") => (false, 4222),
+            _ => return Err(invalid()),
+        };
+        let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(invalid)?;
+        if authority.as_str().contains('@') || uri.query().is_some() {
+            return Err("the URL must have no user name, password or query; to send a token, set AEP_TOKEN".into());
+        }
+        let has_port = authority.as_str() != authority.host();
+        let path = uri.path().trim_end_matches('/');
+        Ok(Self {
+            is_secure,
+            host: authority.host().trim_matches(['[', ']']).to_owned(),
+            port: if has_port { authority.port_u16().ok_or_else(invalid)? } else { default_port },
+            authority: authority.to_string(),
+            base_path: ROUTES.iter().find_map(|route| path.strip_suffix(route)).unwrap_or(path).to_owned(),
+        })
+    }
+
+    /// Returns the address to which all connections from `sources` go.
+    pub(crate) fn resolve(&self, sources: &[IpAddr]) -> Result<SocketAddr, String> {
+        let addresses = (self.host.as_str(), self.port).to_socket_addrs();
+        let addresses = addresses.map_err(|error| format!("cannot resolve {}: {error}", self.host))?;
+        choose(&addresses.collect::<Vec<_>>(), sources).ok_or_else(|| format!("{} has no IP address", self.host))
+    }
+}
+
+/// Returns the first address that has the IP version of `sources` and accepts connections. If there is none, returns
+/// one for which the first request will report the error.
+fn choose(addresses: &[SocketAddr], sources: &[IpAddr]) -> Option<SocketAddr> {
+    let suits_sources = |address: &&SocketAddr| sources.iter().all(|source| source.is_ipv4() == address.is_ipv4());
+    let suitable: Vec<&SocketAddr> = addresses.iter().filter(suits_sources).collect();
+    let accepts = |address: &&SocketAddr| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok();
+    let reachable = if suitable.len() > 1 { suitable.iter().copied().find(accepts) } else { None };
+    reachable.or(suitable.first().copied()).or(addresses.first()).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv6Addr, TcpListener};
+
+    use super::*;
+
+    #[test]
+    fn every_combination_of_scheme_host_port_and_path_is_understood() {
+        let schemes = [("", 80), ("http://", 80), ("ws://", 80), ("https://", 443), ("wss://", 443), ("nats://", 4222)];
+        let hosts = [("relay.example", "relay.example"), ("127.0.0.1", "127.0.0.1"), ("[::1]", "::1")];
+        let paths = [("", ""), ("/", ""), ("/#token=x", ""), ("/socket", ""), ("/a/b/", "/a/b"), ("/a/stream", "/a")];
+        for (scheme, default_port) in schemes {
+            for (written_host, host) in hosts {
+                for (written_port, port) in [("", default_port), (":8787", 8787)] {
+                    for (written_path, base_path) in paths {
+                        let authority = format!("{written_host}{written_port}");
+                        let url = format!("{scheme}{authority}{written_path}");
+                        let (is_secure, host, base_path) = (default_port == 443, host.into(), base_path.into());
+                        assert_eq!(
+                            ServerUrl::parse(&url),
+                            Ok(ServerUrl { is_secure, host, port, authority, base_path })
+                        );
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_urls_are_rejected_without_repeating_a_secret() {
+        for url in ["", "ftp:", "ftp://h", "http://", "http://h:x", "http://h:70000", "http://h/a b", "http://:1"] {
+            assert!(ServerUrl::parse(url).is_err(), "{url}");
+        }
+        for url in ["http://ann:secret@h", "http://h/stream?access_token=secret"] {
+            let error = ServerUrl::parse(url).unwrap_err();
+            assert!(error.contains("AEP_TOKEN") && !error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_dual_stack_host_is_reached_on_the_address_that_listens() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let v4 = listener.local_addr().unwrap();
+        let v6 = SocketAddr::new(Ipv6Addr::LOCALHOST.into(), v4.port());
+        assert_eq!([choose(&[v6, v4], &[]), choose(&[v4, v6], &[])], [Some(v4); 2]);
+        assert_eq!(choose(&[v4, v6], &[v6.ip()]), Some(v6));
+        assert_eq!(choose(&[], &[]), None);
+    }
+}

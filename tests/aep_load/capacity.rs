@@ -1,0 +1,69 @@
+//! `aep-load capacity` against servers whose capacity is known.
+
+use std::time::Duration;
+
+use super::shaping::{self, Shape};
+use super::*;
+
+#[test]
+fn the_rate_of_a_server_with_a_fixed_service_time_is_found_within_ten_percent() {
+    let relay = Relay::plain();
+    let server = shaping::start(relay.address(), Shape { service_time: Duration::from_millis(20), ..Shape::default() });
+    let page = support::system_scratch("capacity.html");
+    // The service time, and not the speed of this machine, decides the result: a pause must exceed 0.5 s to matter.
+    let search = format!("capacity --consumers 2 --p99 500ms --duration 2s --warmup 0s --report {}", page.display());
+    let (status, report, stderr) = run(&mut command(&search, server));
+    assert_eq!(status, Some(0), "{stderr}{report:#}");
+    assert!((45.0..=55.0).contains(&figure(&report, "capacity_events_per_s")), "{stderr}");
+    assert_eq!(report["bottleneck"], "server", "{report:#}");
+    let steps = report["steps"].as_array().unwrap();
+    assert_eq!(stderr.lines().count(), steps.len(), "each step is shown as it ends: {stderr}");
+    let last = steps.last().unwrap();
+    assert!(last["confirms"] == true && last["miss"].is_null() && figure(&report, "measured_s") >= 8.0, "{report:#}");
+    let html = std::fs::read_to_string(&page).unwrap();
+    std::fs::remove_file(&page).unwrap();
+    assert!(html.contains("<figcaption>Latency against load") && html.contains("limit: 500 ms"), "{html}");
+}
+
+/// Raises the number of consumers, with runs that are as short as possible.
+const CONSUMERS: &str = "capacity --consumers 4 --rate 20 --p99 10s --duration 100ms --warmup 0s";
+
+#[test]
+fn the_consumers_that_a_relays_connection_limit_allows_are_found() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_MAX_CONNECTIONS", 100);
+    });
+    let (status, report, stderr) = run(&mut command(CONSUMERS, relay.address()));
+    assert_eq!((status, &report["bottleneck"]), (Some(0), &"server".into()), "{stderr}{report:#}");
+    assert!((90.0..100.0).contains(&figure(&report, "capacity_consumers")), "{stderr}");
+}
+
+#[test]
+fn a_generator_that_gives_out_first_says_so() {
+    let relay = Relay::plain();
+    let mut limited = Command::new("sh");
+    limited.args(["-c", r#"ulimit -n 60 && exec "$0" "$@""#, env!("CARGO_BIN_EXE_aep-load")]);
+    limited.args(CONSUMERS.split(' ')).args(["--target", &relay.address().to_string(), "--threads", "1"]);
+    let output = limited.env_remove("AEP_TOKEN").output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && text.contains("aep-load gave out first"), "{text}");
+    assert!(text.contains("the generator was the limit") && text.contains("file descriptors"), "{text}");
+}
+
+#[test]
+fn a_server_that_loses_events_has_no_capacity() {
+    let relay = Relay::plain();
+    let lossy = proxy::start(relay.address(), Fault::LeftOut { lost: 1, said: 1 });
+    let search = "capacity --consumers 2 --rate 100 --p99 10s --duration 100ms --warmup 0s";
+    let (status, report, stderr) = run(&mut command(search, lossy));
+    assert_eq!((status, &report["figures"]["capacity_consumers"]), (Some(3), &Value::Null), "{stderr}{report:#}");
+    assert!(stderr.contains("the server dropped"), "{stderr}");
+}
+
+#[test]
+fn the_time_limit_ends_a_search() {
+    let relay = Relay::plain();
+    let (status, report, stderr) = run(&mut command("capacity --duration 1h --time-limit 1s", relay.address()));
+    assert_eq!(status, Some(2), "{stderr}");
+    assert!(report["incomplete"].as_str().unwrap().contains("--time-limit"), "{report:#}");
+}

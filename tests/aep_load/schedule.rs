@@ -1,0 +1,154 @@
+//! With `--rate`, every event that was due is measured from its due time or reported as not sent, and the report names
+//! the bottleneck.
+
+use std::cell::OnceCell;
+use std::time::{Duration, Instant};
+
+use super::shaping::{self, Shape};
+use super::*;
+
+fn finish(child: Child) -> (Option<i32>, Value, String) {
+    outcome(child.wait_with_output().unwrap())
+}
+
+/// Runs a scenario, and freezes the relay for `frozen` once `is_time` holds.
+fn with_frozen_relay(
+    scenario: &str,
+    relay: &Relay,
+    is_time: impl Fn() -> bool,
+    frozen: Duration,
+) -> (Option<i32>, Value) {
+    let child = start(&mut command(scenario, relay.address()));
+    wait_until("it is time to freeze the relay", is_time);
+    relay.signal("STOP");
+    thread::sleep(frozen);
+    relay.signal("CONT");
+    let (status, report, stderr) = finish(child);
+    assert!(report.is_object(), "{stderr}");
+    (status, report)
+}
+
+#[test]
+fn events_that_are_due_while_the_relay_is_frozen_are_measured_or_reported_as_not_sent() {
+    let scenarios = [
+        ("fanout --consumers 2", "latency"),
+        ("fanout --consumers 2 --publish ws --publishers 3 --batch 2", "latency"),
+        ("fanout --consumers 2 --window 5", "latency"),
+        ("ingest", "answer"),
+    ];
+    thread::scope(|scope| {
+        for (scenario, times) in scenarios {
+            scope.spawn(move || {
+                let relay = Relay::plain();
+                let scenario = format!("{scenario} --rate 200 --duration 3s");
+                let is_time = || relay.metric("events_in", "") >= 200;
+                let (status, report) = with_frozen_relay(&scenario, &relay, is_time, Duration::from_secs(4));
+                assert_eq!((status, &report["sound"]), (Some(3), &true.into()), "{report:#}");
+                let not_sent = figure(&report, "not_sent");
+                assert!(not_sent > 0.0, "{report:#}");
+                assert_eq!([figure(&report, "due"), figure(&report, "published") + not_sent], [600.0; 2], "{scenario}");
+                assert_eq!(relay.metric("events_in", "") as f64, 600.0 - not_sent);
+                assert!(figure(&report, &format!("{times}_max_us")) > 3e6, "{report:#}");
+                assert_eq!(report["bottleneck"], "server", "{report:#}");
+            });
+        }
+    });
+}
+
+#[test]
+fn after_a_short_freeze_all_events_are_sent_and_their_second_shows_the_delay() {
+    let relay = Relay::plain();
+    let is_time = || relay.metric("events_in", "") >= 20;
+    let scenario = "fanout --consumers 2 --rate 100 --duration 6s --p99 1s";
+    let (status, report) = with_frozen_relay(scenario, &relay, is_time, Duration::from_secs(2));
+    assert_eq!((status, figure(&report, "not_sent"), figure(&report, "latencies")), (Some(3), 0.0, 1200.0));
+    assert!(report["too_slow"][0].as_str().unwrap().contains("exceeds 1 s"), "{report:#}");
+    let seconds = report["seconds"].as_array().unwrap();
+    let column = |name: &'static str| seconds.iter().filter_map(move |second| second[name].as_f64());
+    assert_eq!(column("samples").take(6).collect::<Vec<_>>(), [200.0; 6], "{report:#}");
+    assert_eq!([column("events").sum::<f64>(), column("deliveries").sum()], [600.0, 1200.0]);
+    assert!(column("deliveries").take(5).any(|count| count < 150.0), "{report:#}");
+    assert!(column("max_us").any(|max| max > 1.5e6) && column("max_us").nth(5).unwrap() < 1.5e6, "{report:#}");
+}
+
+#[test]
+fn calls_that_are_due_while_the_device_relay_is_frozen_are_reported_as_not_sent() {
+    let directory = support::scratch("frozen-devices");
+    let relay = Relay::start(|options| {
+        options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
+    });
+    let scenario = format!("devices --accounts 1 --calls 10 --duration 3s --data-dir {}", directory.display());
+    let registered = OnceCell::new();
+    let is_time =
+        || relay.metric("device_routes", "") == 2 && registered.get_or_init(Instant::now).elapsed().as_secs() >= 1;
+    let (status, report) = with_frozen_relay(&scenario, &relay, is_time, Duration::from_secs(5));
+    assert_eq!((status, &report["bottleneck"]), (Some(3), &"server".into()), "{report:#}");
+    assert!((29.0..=31.0).contains(&figure(&report, "due")) && figure(&report, "not_sent") > 0.0, "{report:#}");
+    assert!(report["seconds"][0]["samples"].as_u64().unwrap() > 0, "{report:#}");
+}
+
+#[test]
+fn a_frozen_generator_does_not_blame_the_relay() {
+    let relay = Relay::plain();
+    let child = start(&mut command("fanout --consumers 2 --rate 50 --duration 4s --p99 1s", relay.address()));
+    wait_until("events are published", || relay.metric("events_in", "") >= 10);
+    support::program::signal(child.id(), "STOP");
+    thread::sleep(Duration::from_secs(2));
+    support::program::signal(child.id(), "CONT");
+    let (status, report, stderr) = finish(child);
+    assert_eq!((status, &report["bottleneck"]), (Some(3), &"generator".into()), "{stderr}{report:#}");
+}
+
+#[test]
+fn a_distant_relay_gets_the_whole_rate_and_the_network_explains_its_latency() {
+    let relay = Relay::plain();
+    // With one request in flight, a publisher would send 5 events per second.
+    let distant = shaping::start(relay.address(), Shape { delay: Duration::from_millis(100), ..Shape::default() });
+    for (publish, p99, expected) in [("http", "5s", 0), ("ws", "5s", 0), ("http", "150ms", 3)] {
+        let scenario = format!("fanout --consumers 2 --rate 100 --duration 2s --publish {publish} --p99 {p99}");
+        let (status, report, stderr) = run(&mut command(&scenario, distant));
+        assert_eq!((status, figure(&report, "published")), (Some(expected), 200.0), "{stderr}{report:#}");
+        assert!(figure(&report, "round_trip_us") >= 200e3 && figure(&report, "latency_p50_us") >= 200e3);
+        assert_eq!(report["bottleneck"].as_str(), (expected == 3).then_some("network"), "{report:#}");
+    }
+}
+
+#[test]
+fn requests_that_a_closing_proxy_has_not_answered_are_sent_again() {
+    let relay = Relay::plain();
+    let shape = Shape { delay: Duration::from_millis(5), posts_max: Some(20), ..Shape::default() };
+    let proxy = shaping::start(relay.address(), shape);
+    for pace in ["--rate 200", "--publishers 2"] {
+        let (status, report, stderr) = run(&mut command(&format!("fanout --consumers 2 --events 200 {pace}"), proxy));
+        assert_eq!((status, figure(&report, "delivered")), (Some(0), 400.0), "{stderr}{report:#}");
+    }
+    let proxy = shaping::start(relay.address(), Shape { posts_max: Some(0), ..shape });
+    let (status, _, stderr) = run(&mut command("ingest --events 1", proxy));
+    assert!(status == Some(2) && stderr.contains("ended a publisher's connection"), "{stderr}");
+}
+
+#[test]
+fn every_scenario_with_latencies_has_a_threshold_and_results_for_each_second() {
+    let directory = support::scratch("thresholds");
+    let relay = Relay::start(|options| {
+        options.env("AEP_SESSIONS", "on").env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
+    });
+    let devices = format!("devices --accounts 1 --calls 20 --duration 200ms --data-dir {}", directory.display());
+    for scenario in [
+        "fanout --consumers 2 --events 20",
+        "ingest --events 20",
+        "connect --consumers 2 --hold 1ms",
+        "resume --consumers 2 --events 20 --cut-every 10",
+        "slow --consumers 2 --stalled 0.5 --events 20",
+        "sessions --events 20",
+        "idle-match --subscriptions 5 --events 20",
+        &devices,
+    ] {
+        for (p99, expected) in [("1m", 0), ("1ns", 3)] {
+            let (status, report, stderr) = run(&mut command(&format!("{scenario} --p99 {p99}"), relay.address()));
+            assert_eq!((status, &report["sound"]), (Some(expected), &true.into()), "{scenario}: {stderr}{report:#}");
+            let seconds = report["seconds"].as_array().unwrap();
+            assert!(seconds.iter().any(|second| second["p99_us"].is_number()), "{scenario}: {report:#}");
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! The URLs and tokens of real deployments, and a relay that has other traffic.
+
+use std::net::ToSocketAddrs;
+
+use super::shaping::{self, Shape};
+use super::*;
+
+const FANOUT: &str = "fanout --consumers 4 --binding mix --events 20";
+
+fn against(url: &str, scenario: &str) -> (Option<i32>, Value, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
+    command.args(scenario.split(' ')).args(["--target", url, "--json", "--patience", "20s"]);
+    run(command.env_remove("AEP_TOKEN"))
+}
+
+#[test]
+fn a_relay_is_reached_under_a_proxys_path() {
+    let relay = Relay::plain();
+    let proxy = shaping::start(relay.address(), Shape { base_path: "/team/relay", ..Shape::default() });
+    for (path, publish) in [("/team/relay", "http"), ("/team/relay/", "ws"), ("/team/relay/stream", "http")] {
+        let (status, report, stderr) =
+            against(&format!("http://{proxy}{path}"), &format!("{FANOUT} --publish {publish}"));
+        assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &80.into()), "{path}: {stderr}");
+    }
+}
+
+#[test]
+fn localhost_reaches_a_relay_on_any_of_its_addresses() {
+    let addresses = ("localhost", 0).to_socket_addrs().unwrap();
+    for address in addresses.filter(|address| TcpListener::bind(address).is_ok()) {
+        let relay = Relay::start(|options| {
+            options.env("AEP_HOST", address.ip());
+        });
+        let (status, _, stderr) = against(&format!("localhost:{}", relay.address().port()), FANOUT);
+        assert_eq!(status, Some(0), "{address}: {stderr}");
+    }
+}
+
+/// Writes a trace with one event in each of `sessions` sessions.
+fn trace(sessions: u32) -> String {
+    let path = support::scratch("trace.jsonl");
+    let events: Vec<String> = (0..sessions).map(|number| event(&format!("session-{number}"), 1).build()).collect();
+    std::fs::write(&path, events.join("\n")).unwrap();
+    path.display().to_string()
+}
+
+#[test]
+fn a_token_for_one_session_prefix_works_with_that_prefix_and_says_so_without_it() {
+    const TOKEN: &str = "a-token-for-the-payments-team-only";
+    let directory = support::scratch_directory("prefix");
+    std::fs::write(directory.join("token"), TOKEN).unwrap();
+    let grants = "publish = [{ session = 'pay/*' }]\nread = [{ filter = { session = 'pay/*' } }]";
+    let config = format!("[[auth.token]]\nname = 'pay'\nfile = '{}/token'\n{grants}\n", directory.display());
+    std::fs::write(directory.join("config.toml"), config).unwrap();
+    let relay = Relay::start(|options| {
+        options.token("main").env("AEP_CONFIG", directory.join("config.toml").display());
+    });
+    let load = |scenario: &str| run(command(scenario, relay.address()).env("AEP_TOKEN", TOKEN));
+    for scenario in [
+        FANOUT,
+        &format!("{FANOUT} --publish ws --filter one --cursor"),
+        &format!("{FANOUT} --trace {}", trace(2)),
+        "resume --consumers 2 --binding mix --events 40 --cut-every 10",
+    ] {
+        let (status, report, stderr) = load(&format!("{scenario} --session-prefix pay/"));
+        assert_eq!(status, Some(0), "{scenario}: {stderr}{report:#}");
+        assert!(figure(&report, "delivered") >= 20.0, "{report:#}");
+        let (status, _, stderr) = load(scenario);
+        assert!(status == Some(2) && stderr.contains("--session-prefix"), "{scenario}: {stderr}");
+    }
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
+fn another_generator_does_not_change_the_bytes_per_delivery() {
+    let relay = Relay::plain();
+    let scenarios = [String::new(), format!("--trace {}", trace(2)), format!("--trace {}", trace(100))];
+    let measure = |events: &String| {
+        let scenario = format!("fanout --consumers 4 --binding mix --rate 200 --events 200 {events}");
+        let (status, report, stderr) = run(&mut command(&scenario, relay.address()));
+        assert_eq!(status, Some(0), "{stderr}{report:#}");
+        (figure(&report, "wire_per_delivery_bytes"), report["notes"].to_string().contains("other publishers"))
+    };
+    let alone = scenarios.each_ref().map(measure);
+    let mut other = start(&mut command("fanout --consumers 1 --rate 200 --duration 2m", relay.address()));
+    wait_until("the other generator publishes", || relay.metric("events_in", "") > 620);
+    let together = scenarios.each_ref().map(measure);
+    other.kill().and_then(|()| other.wait()).unwrap();
+    for (alone, together) in alone.iter().zip(&together) {
+        assert!((together.0 / alone.0 - 1.0).abs() < 0.1, "{alone:?} alone, {together:?} together");
+    }
+    // No filter can list all sessions of a large trace.
+    assert_eq!(together.map(|(_, received_others)| received_others), [false, false, true]);
+}
