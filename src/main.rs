@@ -5,6 +5,11 @@ use std::process::ExitCode;
 use aep_relay::ops::config::Config;
 use aep_relay::{commands, server};
 
+/// musl's allocator is slow, and has one lock for all threads.
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     match Config::from_process() {
         Err(stop) => commands::report(stop),
