@@ -44,12 +44,13 @@ proxies() {
     haproxy -c -q -f "$checks/global.cfg" -f "$kit/haproxy.cfg"
 }
 
-# Builds the musl binary without optimisation, because only its behaviour is tested. As in a release, it has no symbols
-# or debug assertions, and aborts on a panic.
+# Builds the musl binaries without optimisation, because only their behaviour is tested. As in a release, they have no
+# symbols or debug assertions, and abort on a panic.
 build_static() {
     rustup target add "$musl"
     CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false CARGO_PROFILE_DEV_PANIC=abort \
-        cargo rustc --locked --quiet --bin aep-relay --target "$musl" -- -C strip=symbols
+        cargo build --locked --quiet --features load --bin aep-relay --bin aep-load --target "$musl" \
+        --config 'profile.dev.package.aep-relay.strip="symbols"'
 }
 
 # Runs the wire protocol suites against the musl binary, then runs the binary in the container image.
@@ -76,12 +77,14 @@ packaging() {
     .ci/check-release target/ci/dist
 }
 
-# Checks that plain `cargo deb` packs the glibc binary. It uses the files that `packaging` generated, except the licences.
+# Checks that plain `cargo deb` packs the glibc binaries. It uses those of the test build, and the files that `packaging`
+# generated, except the licences.
 glibc_package() {
     local package=target/ci/glibc.deb root=target/ci/glibc
     rm -rf "$root" target/kit/licenses
-    cargo deb --no-build --strip --fast --quiet --output "$package"
+    cargo deb --no-build --profile dev --strip --fast --quiet --output "$package"
     lintian --allow-root --fail-on error,warning --suppress-tags initial-upload-closes-no-bugs "$package"
     dpkg-deb --extract "$package" "$root"
     "$root/usr/bin/aep-relay" --version
+    "$root/usr/bin/aep-load" --version
 }
