@@ -1,12 +1,13 @@
 // The least that Bun can do for a fan-out: `server.publish` of each posted line to every WebSocket, without parsing it.
 // For a fleet, a WebSocket at /publish sends events. Each is parsed and published to its session's topic, to which a
-// consumer subscribes with its `filter` parameter.
+// consumer subscribes with its `filter` parameter. Once a consumer has connected without a filter, all are broadcast.
 // Usage: [COMPRESSOR=shared|dedicated] bun bun.mjs PORT [CERT KEY]
 // `shared` compresses each message without history. `dedicated` keeps a deflate stream for each connection.
 import { argv, env, file, serve } from "bun";
 
 const [port, cert, key] = argv.slice(2);
 const compressor = env.COMPRESSOR === "shared" || env.COMPRESSOR === "dedicated" ? env.COMPRESSOR : undefined;
+let broadcasts = false;
 
 const listener = serve({
   hostname: "127.0.0.1",
@@ -33,6 +34,7 @@ const listener = serve({
     /** @param {import("bun").ServerWebSocket<string[]>} socket */
     open(socket) {
       for (const topic of socket.data) socket.subscribe(topic);
+      broadcasts ||= socket.data.includes("load");
     },
     /**
      * @param {import("bun").ServerWebSocket<string[]>} socket
@@ -41,7 +43,7 @@ const listener = serve({
     message(socket, text) {
       const message = JSON.parse(text.toString());
       if (message.type === "ping") socket.send('{"type":"pong","t":0}');
-      else listener.publish(message.session, text);
+      else listener.publish(broadcasts ? "load" : message.session, text);
     },
   },
 });
