@@ -24,14 +24,17 @@ const STATUS: &str = "\
 Example:
   aep-load capacity --consumers 1000 --p99 50ms --target http://127.0.0.1:8787
 
-TIME is a duration such as 500ms, 2s or 1m30s. If the server requires a token, set AEP_TOKEN.
+TIME is a duration such as 500ms, 2s or 1m30s.
+If the server requires a token, set AEP_TOKEN.
 
 Exit status:
   0  Every event arrived once, intact and in order.
   1  Some events were lost, duplicated, reordered or damaged.
-  2  The run could not start, or was ended early by SIGINT, SIGTERM or the server.
-     Partial results are printed and marked as incomplete. A second signal exits immediately.
-  3  Events arrived, but too slowly: --p99 was exceeded, or events that were due were not sent.";
+  2  The run could not start, or was ended early by SIGINT, SIGTERM or
+     the server. Partial results are printed and marked as incomplete.
+     A second signal exits immediately.
+  3  The run was too slow: --p99 was exceeded, or events that were due
+     were not sent.";
 
 /// Load-test a relay, and check that every event arrives once and in order.
 #[derive(Debug, Parser)]
@@ -140,6 +143,7 @@ pub(crate) enum Command {
     /// longer run. With --rate, raises the number of consumers instead, starting from --consumers.
     #[command(after_help = "Example:\n  aep-load capacity --consumers 1000 --p99 50ms --report capacity.html")]
     #[command(mut_arg("duration", |it| it.default_value("3s").help("How long to measure each step")))]
+    #[command(mut_arg("publishers", |it| it.help("Least number of publishers; more are added as the rate needs them")))]
     #[command(mut_arg("warmup", |it| it.default_value("500ms")))]
     #[command(mut_arg("rate", |it| it.help("Keep this many events per second, and raise the number of consumers")))]
     #[command(mut_args(|it| if NOT_FOR_CAPACITY.contains(&it.get_id().as_str()) { it.hide(true) } else { it }))]
@@ -148,7 +152,7 @@ pub(crate) enum Command {
         consumers: ConsumerArgs,
         #[command(flatten)]
         load: LoadArgs,
-        /// Stop searching after this long, and report the best result so far
+        /// End the search within this time, even if its result is then less precise
         #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
         time_limit: Duration,
     },

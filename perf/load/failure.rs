@@ -38,6 +38,13 @@ pub(crate) enum Failure {
     Interrupted,
 }
 
+impl Failure {
+    /// Returns whether the server refused a request because of a limit.
+    pub(crate) fn is_overload(&self) -> bool {
+        matches!(self, Self::Refused { status: 429 | 503, .. })
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -21,9 +21,16 @@ impl Latencies {
 
     /// Records a latency for an event that was due at `due` after measurement began. Both are in nanoseconds.
     pub(crate) fn record(&mut self, due: u64, latency: u64) {
+        self.record_many(due, latency, 1);
+    }
+
+    /// Records the same latency `count` times.
+    pub(crate) fn record_many(&mut self, due: u64, latency: u64, count: u64) {
         let slice = due / SLICE.as_nanos() as u64;
-        record(&mut self.parts[(slice % PARTS as u64) as usize], latency);
-        record(self.second((due / SECOND_NS) as usize), latency);
+        // The histograms resize automatically, so this cannot fail.
+        let in_part = self.parts[(slice % PARTS as u64) as usize].record_n(latency, count);
+        let in_second = self.second((due / SECOND_NS) as usize).record_n(latency, count);
+        debug_assert!(in_part.and(in_second).is_ok());
     }
 
     fn second(&mut self, index: usize) -> &mut Histogram<u64> {

@@ -26,6 +26,7 @@ mod sources;
 mod span;
 mod target;
 mod transport;
+mod units;
 mod url;
 
 use std::io::Write as _;
@@ -106,5 +107,6 @@ fn print_manual() -> std::io::Result<()> {
     page.render_synopsis_section(out)?;
     page.render_description_section(out)?;
     page.render_options_section(out)?;
-    page.render_extra_section(out)
+    // Without filling, the text keeps the layout that it has in `--help`.
+    writeln!(out, ".SH NOTES\n.nf\n{}\n.fi", Arguments::command().get_after_help().unwrap_or_default())
 }

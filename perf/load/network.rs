@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use aep_relay::base::listen_address::ListenAddress;
 
 use super::failure::Failure;
+use super::process;
 use super::shared::Shared;
 use super::target::Target;
 
@@ -65,11 +66,13 @@ impl Congestion {
                 std::thread::park_timeout(PROBE_PAUSE);
             }
         }
+        // On this machine, segments are reordered between CPUs or belong to other programs.
+        let is_remote = matches!(target.address, ListenAddress::Inet(address) if !address.ip().is_loopback());
         probes.sort_unstable();
         let median = probes.get(probes.len() / 2).filter(|_| probes.len() >= PROBES_MIN);
         Self {
             queueing: median.map_or(Duration::ZERO, |median| median.saturating_sub(idle.connect)),
-            loss: Segments::read().loss_since(before),
+            loss: if is_remote { Segments::read().loss_since(before) } else { 0.0 },
         }
     }
 }
@@ -79,9 +82,10 @@ fn connect_time(target: &Target) -> Option<Duration> {
     if matches!(target.address, ListenAddress::Unix(_)) {
         return None;
     }
-    let began = Instant::now();
+    let (before, began) = (process::this_thread(), Instant::now());
     match target.connect_within(PROBE_TIMEOUT) {
-        Ok(_) => Some(began.elapsed()),
+        // Time spent waiting for a CPU is not the network's.
+        Ok(_) => Some(began.elapsed().saturating_sub(process::this_thread().since(before).waiting)),
         Err(Failure::Unreachable(_, error)) if error.kind() == ErrorKind::TimedOut => Some(PROBE_TIMEOUT),
         Err(_) => None,
     }

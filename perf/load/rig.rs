@@ -18,11 +18,12 @@ use super::failure::Failure;
 use super::network::{Congestion, IdleNetwork};
 use super::process::{self, ThreadTime};
 use super::publishers::{Pace, Publishers};
-use super::report::{Report, shown};
+use super::report::Report;
 use super::schedule::{Schedule, p99};
 use super::shared::Shared;
 use super::span::{Span, Timeline};
 use super::target::Target;
+use super::units::shown;
 
 /// The monitoring interval.
 const TICK: Duration = Duration::from_millis(10);
@@ -281,8 +282,9 @@ impl<'a> Rig<'a> {
         span.schedule = congestion.map(|congestion| Schedule {
             not_sent: publishers.stats.not_sent,
             is_stalled: ended.is_some() || span.excused > 0 || !self.shared.is_settled(),
-            is_interrupted: matches!(ended, Some(Failure::Interrupted)),
-            generator_limit: None,
+            is_interrupted: ended.as_ref().is_some_and(|end| !end.is_overload() && !matches!(end, Failure::Stuck(_))),
+            generator_limit: publishers.stats.shortage(round_trip),
+            reconnects: publishers.stats.reconnects,
             send_delay: p99(&publishers.stats.send_delay),
             runnable: span.runnable,
             round_trip,

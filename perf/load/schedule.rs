@@ -6,6 +6,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::network::Congestion;
+use super::units::duration;
 
 /// How long after the end of a phase an overdue event may still be sent. Later ones are reported as not sent.
 pub(crate) const OVERDUE_GRACE: Duration = Duration::from_secs(1);
@@ -22,10 +23,12 @@ pub(crate) struct Schedule {
     pub(crate) not_sent: u64,
     /// Whether events were still undelivered at the end, or had been dropped.
     pub(crate) is_stalled: bool,
-    /// Whether a signal or the time limit ended the phase, so that its last events had no chance to be sent.
+    /// Whether the phase was ended by something other than its load, such as a signal or a refused token.
     pub(crate) is_interrupted: bool,
-    /// Set if the generator's settings cannot produce the load, with the reason.
-    pub(crate) generator_limit: Option<&'static str>,
+    /// Set if the generator's settings cannot produce the load: the delay that this explains, and the reason.
+    pub(crate) generator_limit: Option<(Duration, String)>,
+    /// How often publishers had to reconnect.
+    pub(crate) reconnects: u64,
     /// The p99 of the time from when the generator could send an event until it did.
     pub(crate) send_delay: Duration,
     /// The fraction of the time in which the generator's busiest thread ran or waited for a CPU.
@@ -65,26 +68,23 @@ impl Schedule {
         // Events that never arrived have no latency, but were at least this late.
         let delay = if lacks_events { p99.max(OVERDUE_GRACE) } else { p99 };
         let Self { send_delay, runnable, round_trip, congestion: Congestion { queueing, loss }, .. } = *self;
-        Some(if let Some(reason) = self.generator_limit {
-            (Bottleneck::Generator, reason.into())
+        let own_limit = self.generator_limit.as_ref().filter(|(explained, _)| *explained >= p99 / 2);
+        Some(if let Some((_, reason)) = own_limit {
+            (Bottleneck::Generator, reason.clone())
         } else if runnable >= BUSY {
-            (
-                Bottleneck::Generator,
-                "a thread of aep-load needed all of a CPU; give aep-load more or faster CPUs".into(),
-            )
+            (Bottleneck::Generator, "a thread of aep-load needed all of a CPU; give it more or faster CPUs".into())
         } else if send_delay * 2 >= delay {
-            (Bottleneck::Generator, format!("aep-load itself sent events {send_delay:.1?} late (p99)"))
+            (Bottleneck::Generator, format!("aep-load itself sent events {} late (p99)", duration(send_delay)))
         } else if round_trip * 2 >= delay || round_trip > acceptable {
-            (Bottleneck::Network, format!("a round trip takes {round_trip:.1?} even without load"))
+            (Bottleneck::Network, format!("a round trip takes {} even without load", duration(round_trip)))
         } else if queueing >= QUEUEING_MAX {
-            (Bottleneck::Network, format!("under load, a TCP handshake took {queueing:.1?} longer"))
+            (Bottleneck::Network, format!("under load, a TCP handshake took {} longer", duration(queueing)))
         } else if loss >= LOSS_MAX {
             (Bottleneck::Network, format!("{:.1} % of TCP segments were lost or reordered", loss * 100.0))
         } else {
-            (
-                Bottleneck::Server,
-                "it, or a proxy in front of it, fell behind while the network and aep-load had time to spare".into(),
-            )
+            let failing =
+                if p99 > acceptable || self.not_sent > 0 { "fell behind" } else { "did not deliver all events" };
+            (Bottleneck::Server, format!("it, or a proxy in front of it, {failing}"))
         })
     }
 }

@@ -33,20 +33,21 @@ fn the_consumers_that_a_relays_connection_limit_allows_are_found() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_CONNECTIONS", 100);
     });
-    let (status, report, stderr) = run(&mut command(CONSUMERS, relay.address()));
+    let from_above = CONSUMERS.replace("--consumers 4", "--consumers 150");
+    let (status, report, stderr) = run(&mut command(&from_above, relay.address()));
     assert_eq!((status, &report["bottleneck"]), (Some(0), &"server".into()), "{stderr}{report:#}");
     assert!((90.0..100.0).contains(&figure(&report, "capacity_consumers")), "{stderr}");
 }
 
 #[test]
-fn a_generator_that_gives_out_first_says_so() {
+fn a_generator_that_reaches_its_limit_first_says_so() {
     let relay = Relay::plain();
     let mut limited = Command::new("sh");
     limited.args(["-c", r#"ulimit -n 60 && exec "$0" "$@""#, env!("CARGO_BIN_EXE_aep-load")]);
     limited.args(CONSUMERS.split(' ')).args(["--target", &relay.address().to_string(), "--threads", "1"]);
     let output = limited.env_remove("AEP_TOKEN").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success() && text.contains("aep-load gave out first"), "{text}");
+    assert!(output.status.success() && text.contains("aep-load was the limit"), "{text}");
     assert!(text.contains("the generator was the limit") && text.contains("file descriptors"), "{text}");
 }
 
@@ -61,9 +62,35 @@ fn a_server_that_loses_events_has_no_capacity() {
 }
 
 #[test]
-fn the_time_limit_ends_a_search() {
+fn a_server_that_duplicates_events_fails_the_search() {
     let relay = Relay::plain();
-    let (status, report, stderr) = run(&mut command("capacity --duration 1h --time-limit 1s", relay.address()));
-    assert_eq!(status, Some(2), "{stderr}");
-    assert!(report["incomplete"].as_str().unwrap().contains("--time-limit"), "{report:#}");
+    let search = "capacity --consumers 2 --rate 100 --p99 10s --duration 100ms --warmup 0s";
+    let (status, report, stderr) = run(&mut command(search, proxy::start(relay.address(), Fault::Doubled)));
+    assert_eq!((status, &report["faults"][0]), (Some(1), &"2 duplicated".into()), "{stderr}{report:#}");
+}
+
+#[test]
+fn a_server_that_dies_ends_the_search_with_the_load_that_it_had() {
+    let mut relay = Relay::plain();
+    let mut child =
+        start(&mut command("capacity --consumers 2 --p99 10s --duration 1s --patience 2s", relay.address()));
+    let mut first_step = String::new();
+    BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut first_step).unwrap();
+    relay.kill();
+    let (status, report, stderr) = outcome(child.wait_with_output().unwrap());
+    assert_eq!(status, Some(2), "{stderr}{report:#}");
+    assert!(stderr.contains("stopped answering at") && stderr.contains("the highest load that passed was"), "{stderr}");
+}
+
+#[test]
+fn the_time_limit_ends_a_search_early_and_must_allow_a_confirmation() {
+    let relay = Relay::plain();
+    let search = "capacity --consumers 1 --p99 10s --duration 500ms --warmup 0s --time-limit";
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
+    command.args(search.split(' ')).args(["4s", "--target", &relay.address().to_string()]);
+    let text = String::from_utf8(command.env_remove("AEP_TOKEN").output().unwrap().stdout).unwrap();
+    assert!(text.lines().last().unwrap().contains("--time-limit"), "{text}");
+
+    let (status, _, stderr) = run(&mut super::command(&format!("{search} 2s"), relay.address()));
+    assert!(status == Some(2) && stderr.contains("confirmation take 2s 500ms"), "{stderr}");
 }

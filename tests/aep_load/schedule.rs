@@ -114,6 +114,34 @@ fn a_distant_relay_gets_the_whole_rate_and_the_network_explains_its_latency() {
 }
 
 #[test]
+fn one_publisher_behind_a_serial_proxy_is_the_limit_and_capacity_adds_more() {
+    let relay = Relay::plain();
+    let shape = Shape { delay: Duration::from_millis(50), is_serial: true, ..Shape::default() };
+    let proxy = shaping::start(relay.address(), shape);
+    let (status, report, stderr) = run(&mut command("fanout --consumers 1 --rate 40 --duration 1s", proxy));
+    assert_eq!((status, &report["bottleneck"]), (Some(3), &"generator".into()), "{stderr}{report:#}");
+    assert!(report["notes"].to_string().contains("raise --publishers"), "{report:#}");
+
+    let search = "capacity --consumers 1 --rate 40 --p99 1s --duration 1s --warmup 0s --time-limit 5m";
+    let mut child = start(&mut command(search, proxy));
+    let steps: Vec<_> = BufReader::new(child.stderr.as_mut().unwrap()).lines().take(2).map(Result::unwrap).collect();
+    child.kill().and_then(|()| child.wait()).unwrap();
+    assert!(steps[0].contains("failed") && steps[1].ends_with("passed"), "{steps:?}");
+}
+
+#[test]
+fn events_that_a_relay_never_answers_count_with_their_age() {
+    let relay = Relay::plain();
+    let child = start(&mut command("fanout --consumers 5 --rate 10 --duration 1m --patience 3s", relay.address()));
+    wait_until("events are published", || relay.metric("events_in", "") >= 3);
+    relay.signal("STOP");
+    let (status, report, stderr) = finish(child);
+    assert_eq!((status, &report["bottleneck"]), (Some(2), &"server".into()), "{stderr}{report:#}");
+    assert!(figure(&report, "latencies") >= 5.0 * figure(&report, "published"), "{report:#}");
+    assert!(figure(&report, "latency_p99_us") > 2.5e6 && figure(&report, "not_sent") > 0.0, "{report:#}");
+}
+
+#[test]
 fn requests_that_a_closing_proxy_has_not_answered_are_sent_again() {
     let relay = Relay::plain();
     let shape = Shape { delay: Duration::from_millis(5), posts_max: Some(20), ..Shape::default() };

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,8 +11,10 @@ use std::time::{Duration, Instant};
 pub(crate) struct Shape {
     /// The delay in each direction.
     pub(crate) delay: Duration,
-    /// The time that each POST on a connection occupies it.
+    /// The time that each POST occupies the whole server.
     pub(crate) service_time: Duration,
+    /// Forwards a connection's next POST only after a round trip, as real proxies do.
+    pub(crate) is_serial: bool,
     /// Every request's path must start with this, and the proxy removes it.
     pub(crate) base_path: &'static str,
     /// Closes a connection without notice when this many POSTs have passed and another one comes.
@@ -23,33 +26,40 @@ pub(crate) fn start(relay: SocketAddr, shape: Shape) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
+        let busy_until = Arc::new(Mutex::new(Instant::now()));
         for client in listener.incoming() {
-            thread::spawn(move || serve(client?, relay, shape));
+            let busy_until = Arc::clone(&busy_until);
+            thread::spawn(move || serve(client?, relay, shape, &busy_until));
         }
     });
     address
 }
 
-fn serve(client: TcpStream, relay: SocketAddr, shape: Shape) -> io::Result<()> {
+fn serve(client: TcpStream, relay: SocketAddr, shape: Shape, busy_until: &Mutex<Instant>) -> io::Result<()> {
     let server = TcpStream::connect(relay)?;
     let (to_server, to_client) = (delayed_writer(&server)?, delayed_writer(&client)?);
     thread::spawn(move || copy(server, &to_client, shape.delay));
     let mut requests = BufReader::new(client);
     // The times are calculated, not measured, so a late wakeup does not lower the capacity.
-    let (mut busy_until, mut posts) = (Instant::now(), 0);
+    let (mut free_at, mut posts) = (Instant::now(), 0);
     loop {
         let request = read_request(&mut requests)?;
         let (method, rest) = request.split_once(' ').unwrap();
         let request = format!("{method} {}", rest.strip_prefix(shape.base_path).ok_or(io::ErrorKind::NotFound)?);
-        busy_until = busy_until.max(Instant::now());
+        let mut forward_at = free_at.max(Instant::now());
         if method == "POST" {
             if shape.posts_max == Some(posts) {
                 return Ok(());
             }
             posts += 1;
-            busy_until += shape.service_time;
+            if !shape.service_time.is_zero() {
+                let mut busy_until = busy_until.lock().unwrap();
+                *busy_until = forward_at.max(*busy_until) + shape.service_time;
+                forward_at = *busy_until;
+            }
+            free_at = forward_at + shape.delay * 2 * u32::from(shape.is_serial);
         }
-        to_server.send((busy_until + shape.delay, request.into_bytes())).map_err(io::Error::other)?;
+        to_server.send((forward_at + shape.delay, request.into_bytes())).map_err(io::Error::other)?;
         if method == "GET" {
             return copy(requests, &to_server, shape.delay);
         }

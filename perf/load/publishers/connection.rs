@@ -36,6 +36,7 @@ pub(crate) struct Connection {
     is_established: bool,
     /// Set from a reconnect until its first response, so that a server that accepts nothing is not tried forever.
     is_on_trial: bool,
+    pub(super) reconnects: u64,
 }
 
 #[derive(Debug)]
@@ -95,6 +96,7 @@ impl Connection {
             in_flight: handshake.into_iter().collect(),
             is_established: false,
             is_on_trial: false,
+            reconnects: 0,
         };
         connection.attach(socket, registry).map_err(|error| Failure::Local("a publisher's connection", error))?;
         Ok(connection)
@@ -113,6 +115,10 @@ impl Connection {
     /// Returns the number of unanswered batches.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
+    }
+
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = Batch> {
+        self.in_flight.iter().filter_map(|request| request.batch)
     }
 
     /// Returns whether the socket has taken all queued output.
@@ -234,6 +240,7 @@ impl Connection {
 
     fn reconnect(&mut self, registry: &Registry) -> Result<(), ConnectionError> {
         self.is_on_trial = true;
+        self.reconnects += 1;
         let socket = self.target.server(self.token.0).start_connecting(None);
         let attached = socket.and_then(|socket| self.attach(socket, registry));
         attached.map_err(|error| ConnectionError::Ended(format!("cannot reconnect: {error}")))

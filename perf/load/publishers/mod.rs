@@ -9,6 +9,7 @@ pub(crate) mod connection;
 mod phase;
 mod publisher;
 mod responses;
+mod stats;
 mod timetable;
 
 use std::cmp::Reverse;
@@ -18,21 +19,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use hdrhistogram::Histogram;
 use mio::{Events, Poll, Token, Waker};
 
 use super::arguments::Publishing;
 use super::event::EventSource;
 use super::failure::Failure;
-use super::latencies::{Latencies, record};
+use super::latencies::record;
 use super::shared::Shared;
-use super::span::nanoseconds;
 use super::target::{Target, Written};
 
 use connection::{Batch, Connection, ConnectionError};
 pub(crate) use phase::Pace;
 use phase::Phase;
 use publisher::Publisher;
+pub(crate) use stats::PublisherStats;
 
 const GATE: Token = Token(usize::MAX);
 /// The maximum poll timeout, after which a stopped run is noticed.
@@ -73,24 +73,6 @@ pub(crate) struct Publishers {
     patience: Duration,
     /// The measurements of the latest phase.
     pub(crate) stats: PublisherStats,
-}
-
-#[derive(Debug)]
-pub(crate) struct PublisherStats {
-    /// Nanoseconds from when a scheduled batch could be sent until it was sent.
-    pub(crate) send_delay: Histogram<u64>,
-    /// The times from when a batch was due until its response.
-    pub(crate) response_times: Latencies,
-    /// Bytes of events sent.
-    pub(crate) bytes: u64,
-    /// Events that were due but never sent.
-    pub(crate) not_sent: u64,
-}
-
-impl PublisherStats {
-    fn new() -> Self {
-        Self { send_delay: nanoseconds(), response_times: Latencies::new(), bytes: 0, not_sent: 0 }
-    }
 }
 
 impl Publishers {
@@ -163,6 +145,8 @@ impl Publishers {
         }
         let result = self.run(&mut phase);
         phase.cut_short(self.shared.now());
+        self.stats.reconnects = self.publishers.iter().map(|publisher| publisher.connection.reconnects).sum();
+        self.stats.period = phase.period();
         self.stats.not_sent = self.overdue(&phase).min(phase.left);
         result
     }
@@ -185,6 +169,7 @@ impl Publishers {
                 moved = (self.progress_counters(), now);
             } else if Duration::from_nanos(now - moved.1) > self.patience {
                 if !is_answered {
+                    self.record_unanswered(phase, now);
                     return Err(Failure::Stuck("the server stopped answering publishers".into()));
                 }
                 self.shared.record_problem("the server stopped delivering the published events");
@@ -200,6 +185,19 @@ impl Publishers {
             }
         }
         Ok(())
+    }
+
+    /// Records the age of every batch in flight, which is the least that its latency will be.
+    fn record_unanswered(&mut self, phase: &Phase, now: u64) {
+        let followers = self.shared.mean_followers();
+        for batch in self.publishers.iter().flat_map(|publisher| publisher.connection.unanswered()) {
+            let (due, age) = (batch.due.saturating_sub(phase.start), now.saturating_sub(batch.due));
+            self.stats.response_times.record(due, age);
+            let deliveries = (batch.events as f64 * followers).round() as u64;
+            if deliveries > 0 {
+                self.stats.unanswered_deliveries.record_many(due, age, deliveries);
+            }
+        }
     }
 
     /// Queues a publisher's next batch, if it has one and its connection can take it. Returns whether it did.
@@ -298,11 +296,16 @@ impl Publishers {
         let ready: Vec<(usize, bool)> = ready.map(|event| (event.token().0, event.is_read_closed())).collect();
         let (now, start) = (self.shared.now(), phase.map_or(0, |phase| phase.start));
         for (index, closed) in ready {
-            let answered = self.publishers[index].connection.on_ready(closed, self.poll.registry(), &mut |batch| {
+            let Publisher { connection, busy_since, .. } = &mut self.publishers[index];
+            let answered = connection.on_ready(closed, self.poll.registry(), &mut |batch| {
                 self.shared.answered.fetch_add(batch.events, Ordering::SeqCst);
                 self.stats.response_times.record(batch.due.saturating_sub(start), now.saturating_sub(batch.due));
+                if let Some(previous) = busy_since.replace(now) {
+                    record(&mut self.stats.response_gaps, now - previous);
+                }
             });
             answered.map_err(|error| failure(&self.target, error))?;
+            busy_since.take_if(|_| connection.in_flight() == 0);
             if phase.is_some_and(|phase| self.enqueue(index, phase, now)) {
                 self.publishers[index].unblocked_at = now;
             }

@@ -110,6 +110,11 @@ impl Phase {
         self.time_of_turn(batches * self.publishers + publisher as u64)
     }
 
+    /// Returns the time between two batches of one publisher, at a fixed rate.
+    pub(super) fn period(&self) -> Option<Duration> {
+        self.interval.map(|interval| Duration::from_nanos((interval * self.publishers as f64) as u64))
+    }
+
     fn time_of_turn(&self, turn: u64) -> Option<u64> {
         self.interval.map(|interval| self.start.saturating_add((interval * turn as f64) as u64))
     }

@@ -22,6 +22,8 @@ pub(super) struct Publisher {
     pub(super) is_queued: bool,
     /// When its connection last became able to take a batch, in nanoseconds of the run.
     pub(super) unblocked_at: u64,
+    /// When its latest response arrived, if another request was in flight then.
+    pub(super) busy_since: Option<u64>,
 }
 
 impl Publisher {
@@ -35,11 +37,13 @@ impl Publisher {
             share: 0,
             is_queued: false,
             unblocked_at: 0,
+            busy_since: None,
         }
     }
 
     /// Starts a phase with at most `share` events.
     pub(super) fn begin(&mut self, share: u64) {
+        self.connection.reconnects = 0;
         self.batches = 0;
         self.share = share;
         self.is_queued = false;

@@ -9,10 +9,10 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use super::figure::time;
 use super::seconds::Second;
 use super::steps::{Step, Steps};
 use crate::load::span::Slice;
+use crate::load::units::time;
 use crate::palette::{BASELINE, FAINT, MAIN, TEXT, titled};
 use crate::plot::{DrawResult, FONT, Point, decades, latency_by_load, mesh, padded_range};
 

@@ -3,20 +3,23 @@
 use serde_json::{Value, json};
 
 use crate::load::span::Spread;
+use crate::load::units::{fitting, shown};
 
 /// Name suffixes and their units. The first match applies.
-const UNITS: [(&str, &str); 8] = [
+const UNITS: [(&str, &str); 9] = [
     ("_per_server_cpu_s", "/s of server CPU"),
     ("_per_s", "/s"),
     ("_us", "µs"),
     ("_s", "s"),
     ("_bytes", "bytes"),
+    ("capacity_consumers", "consumers"),
     ("generator_share", "of all processors"),
     ("_share", "processors"),
     ("_share_held", "processors"),
 ];
 /// Parts of JSON keys, and the words that replace them in labels.
-const WORDING: [(&str, &str); 20] = [
+const WORDING: [(&str, &str); 21] = [
+    ("capacity_consumers", "capacity"),
     ("not_sent", "due but not sent"),
     ("round_trip", "round trip without load"),
     ("wire_to_event_ratio", "bytes on the wire / bytes of events"),
@@ -38,9 +41,6 @@ const WORDING: [(&str, &str); 20] = [
     ("registering", "registration time"),
     ("accounts_wrong", "accounts whose devices are not all listed as connected"),
 ];
-/// For each base unit, the larger units and their factors, largest first.
-const LARGER: [(&str, &[(f64, &str)]); 2] =
-    [("µs", &[(1e6, "s"), (1e3, "ms")]), ("bytes", &[(1_073_741_824.0, "GiB"), (1_048_576.0, "MiB"), (1024.0, "KiB")])];
 
 /// A named measurement.
 #[derive(Debug)]
@@ -104,43 +104,15 @@ fn unit(name: &str) -> &'static str {
     UNITS.iter().find(|(end, _)| name.ends_with(end)).map_or("", |(_, unit)| unit)
 }
 
-/// Returns the factor and name of the largest unit in which `value` is at least 1, or else the base unit.
-fn fitting(value: f64, unit: &'static str) -> (f64, &'static str) {
-    let larger = LARGER.iter().find(|(of, _)| *of == unit).map_or(&[][..], |(_, larger)| larger);
-    larger.iter().copied().find(|(from, _)| value.abs() >= *from).unwrap_or((1.0, unit))
-}
-
-/// Formats microseconds, for example as "1.23 ms".
-pub(super) fn time(micros: f64) -> String {
-    let (scale, unit) = fitting(micros, "µs");
-    format!("{} {unit}", shown(micros / scale))
-}
-
 /// Converts a value to JSON, as an integer if it is whole.
 fn number(value: f64) -> Value {
     if value.fract() == 0.0 && value.abs() < 9e15 { json!(value as i64) } else { json!(value) }
 }
 
-/// Formats a number: fractions below 100 with three digits, others rounded and in groups of three.
-pub(crate) fn shown(value: f64) -> String {
-    if value.fract() != 0.0 && value.abs() < 100.0 {
-        let places = if value.abs() < 1.0 { 3 } else { 1 + usize::from(value.abs() < 10.0) };
-        return format!("{value:.places$}");
-    }
-    let digits = format!("{value:.0}");
-    let mut grouped = String::new();
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index) % 3 == 0 {
-            grouped.push(' ');
-        }
-        grouped.push(digit);
-    }
-    grouped
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::units::time;
 
     fn figure(name: &str, value: f64) -> Figure {
         Figure { name: name.into(), value, spread: None }
@@ -194,20 +166,5 @@ mod tests {
         let members: Vec<(String, Value)> = figure.members().collect();
         let expected = [("latency_p99_us", 1250), ("latency_p99_us_least", 900), ("latency_p99_us_greatest", 3100)];
         assert_eq!(members, expected.map(|(name, value)| (name.to_owned(), json!(value))));
-    }
-
-    #[test]
-    fn numbers_are_rounded_and_grouped() {
-        for (value, expected) in [
-            (0.0, "0"),
-            (1_234_567.0, "1 234 567"),
-            (999.0, "999"),
-            (0.25, "0.250"),
-            (12.345, "12.3"),
-            (123.45, "123"),
-            (1234.5, "1 234"),
-        ] {
-            assert_eq!(shown(value), expected);
-        }
     }
 }

@@ -53,8 +53,7 @@ impl Report {
         }
         let mut report = Self::new("merge");
         report.began = UNIX_EPOCH.checked_add(first).unwrap_or(UNIX_EPOCH);
-        report.conclusion =
-            Some(format!("merged the latencies of {} logs, which hold no delivery checks", files.len()));
+        report.conclusion = Some(format!("merged {} latencies; the logs hold no delivery checks", whole.len()));
         report.figure("latencies", whole.len() as f64);
         report.main_times("latency", Times { title: "Latency", whole, seconds });
         Ok(report)

@@ -22,12 +22,13 @@ use super::consumers::ConsumerStats;
 use super::failure::Failure;
 use super::latencies::Latencies;
 use super::process;
+use super::publishers::PublisherStats;
 use super::schedule::{BUSY, Bottleneck, Schedule};
 use super::span::{Slice, Span, Spread};
+use super::units::time;
 
 use chart::Run;
-pub(crate) use figure::shown;
-use figure::{Figure, time};
+use figure::Figure;
 use seconds::Times;
 pub(crate) use steps::{Step, Steps};
 pub(crate) use verdict::Verdict;
@@ -61,6 +62,8 @@ pub(crate) struct Report {
     delivered: u64,
     /// Deliveries that the server left out with a notice.
     dropped: u64,
+    /// Whether a delivery error other than a loss was found.
+    has_corruption: bool,
     /// The label for the next curves and timelines, if a scenario compares several runs.
     pub(crate) run: &'static str,
     /// Why the run ended early, if it did. Set it before calling `tally` or `update_verdict`.
@@ -94,6 +97,7 @@ impl Report {
             schedule: None,
             delivered: 0,
             dropped: 0,
+            has_corruption: false,
             run: "",
             incomplete: None,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
@@ -163,6 +167,7 @@ impl Report {
         self.delivered += tally.delivered;
         self.dropped += tally.shed + tally.covered_by_gaps;
         self.sound &= tally.is_sound();
+        self.has_corruption |= !Tally { lost: 0, ..tally }.is_sound();
         let found = tally.faults().into_iter().filter(|(_, count)| *count > 0);
         self.faults.extend(found.map(|(what, count)| format!("{count} {what}")));
     }
@@ -195,6 +200,9 @@ impl Report {
             self.figure("due", span.sent.saturating_add(schedule.not_sent) as f64);
             self.figure("not_sent", schedule.not_sent as f64);
             self.figure("round_trip_us", schedule.round_trip.as_nanos() as f64 / 1e3);
+            if schedule.reconnects > 0 {
+                self.figure("publisher_reconnects", schedule.reconnects as f64);
+            }
             if schedule.not_sent > 0 {
                 self.miss(format!("{} events were due but not sent", schedule.not_sent));
             }
@@ -283,6 +291,14 @@ impl Report {
             self.figure("latencies", latency.len() as f64);
             self.times("latency", "Latency", latencies);
         }
+    }
+
+    /// Adds the latencies of a run's deliveries. Events that a silent server never answered count with their age.
+    pub(crate) fn delivery_latency(&mut self, delivered: &Latencies, publishers: &PublisherStats) {
+        let mut latencies = Latencies::new();
+        latencies.add(delivered);
+        latencies.add(&publishers.unanswered_deliveries);
+        self.latency(&latencies, &publishers.send_delay);
     }
 
     /// Adds the times that `--p99`, `--histograms` and the results for each second refer to.

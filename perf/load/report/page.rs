@@ -24,13 +24,16 @@ impl Report {
     pub(crate) fn page(&self) -> String {
         let (word, why) = self.verdict_text();
         let class = word.split(' ').next().unwrap_or_default().to_lowercase();
-        let tiles: String = TILES.iter().map(|(name, title)| self.tile(name, title)).collect();
+        let capacity = self.figures.iter().filter(|figure| figure.name.starts_with("capacity"));
+        let tiles = capacity.map(|figure| (figure.name.as_str(), "Capacity")).chain(TILES).take(TILES.len());
+        let tiles: String = tiles.map(|(name, title)| self.tile(name, title)).collect();
         // Ratios are the main result of scenarios that compare two runs.
         let ratios = self.figures.iter().filter(|figure| figure.shown().1 == "×");
         let ratios: String = ratios.map(ratio).collect();
         let notes: String = self.remarks().map(|note| format!("<p class=\"note\">{}</p>\n", escaped(&note))).collect();
+        let unit = self.steps.as_ref().map_or("", |search| search.unit);
         let steps = self.steps.iter().flat_map(|search| &search.steps).map(Step::cells);
-        let steps = table("Steps of the search", Step::HEADINGS, steps);
+        let steps = table("Steps of the search", [unit, "p50", "p99", "Result"], steps);
         let seconds = table("Each second", Second::HEADINGS, self.seconds().iter().map(Second::cells));
         let rows: String = self.figures.iter().map(row).collect();
         format!(

@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::Report;
-use super::figure::{shown, time};
+use crate::load::units::{shown, time};
 
 /// The times that a scenario measures, such as delivery latency.
 #[derive(Debug)]

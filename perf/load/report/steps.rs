@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::figure::{shown, time};
 use super::seconds::micros;
 use super::{Report, Verdict};
 use crate::load::schedule::Bottleneck;
+use crate::load::units::{shown, time};
 
 /// All runs of a search, in order.
 #[derive(Debug)]
@@ -23,6 +23,7 @@ pub(crate) struct Steps {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Step {
     pub(crate) load: u32,
+    publishers: u32,
     /// Whether this is one of the longer runs.
     pub(crate) confirms: bool,
     pub(crate) p50_us: Option<f64>,
@@ -33,10 +34,8 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    pub(super) const HEADINGS: [&str; 4] = ["Load", "p50", "p99", "Result"];
-
     /// Summarizes a run that has been [judged](Report::judge).
-    pub(crate) fn of(load: u32, confirms: bool, report: &Report) -> Self {
+    pub(crate) fn of(load: u32, publishers: u32, confirms: bool, report: &Report) -> Self {
         let percentile = |percentile| report.times.as_ref().and_then(|times| micros(&times.whole, percentile));
         let miss = match report.verdict() {
             Verdict::Sound if report.dropped > 0 => Some(format!("the server dropped {} events", report.dropped)),
@@ -45,7 +44,7 @@ impl Step {
             Verdict::Faulty | Verdict::TooSlow => Some(report.verdict_text().1),
         };
         let bottleneck = miss.as_ref().map(|_| report.bottleneck.as_ref().map_or(Bottleneck::Server, |found| found.0));
-        Self { load, confirms, p50_us: percentile(50.0), p99_us: percentile(99.0), miss, bottleneck }
+        Self { load, publishers, confirms, p50_us: percentile(50.0), p99_us: percentile(99.0), miss, bottleneck }
     }
 
     pub(super) fn cells(&self) -> [String; 4] {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::Report;
-use super::figure::time;
 use crate::load::schedule::p99;
+use crate::load::units::duration;
 
 /// Without `--p99`, a run has fallen behind if its p99 latency exceeds the round trip by more than this.
 const ACCEPTABLE_DELAY: Duration = Duration::from_millis(100);
@@ -26,15 +26,23 @@ impl Report {
     /// Compares the run with its schedule and with the latency limit `p99_max`, and finds its bottleneck.
     pub(crate) fn judge(&mut self, p99_max: Option<Duration>) {
         let measured = self.times.as_ref().map(|times| &times.whole).filter(|whole| !whole.is_empty()).map(p99);
-        let shown = |latency: Duration| time(latency.as_nanos() as f64 / 1e3);
         match (measured, p99_max) {
-            (Some(p99), Some(max)) if p99 > max => self.miss(format!("p99 {} exceeds {}", shown(p99), shown(max))),
-            (None, Some(_)) => self.miss("--p99 is set, but no latency was measured".into()),
+            (Some(p99), Some(max)) if p99 > max => {
+                self.miss(format!("p99 {} exceeds {}", duration(p99), duration(max)))
+            }
+            (None, Some(_)) if self.verdict() == Verdict::Sound => {
+                self.incomplete = Some("--p99 cannot be checked, because this run measured no latency".into());
+            }
             _ => {}
         }
         self.bottleneck = self.schedule.as_ref().and_then(|schedule| {
             schedule.bottleneck(measured.unwrap_or_default(), p99_max.unwrap_or(schedule.round_trip + ACCEPTABLE_DELAY))
         });
+    }
+
+    /// Returns whether a complete run had errors other than lost events.
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.has_corruption && self.incomplete.is_none()
     }
 
     /// Marks the run as too slow, for this reason.

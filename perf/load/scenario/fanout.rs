@@ -43,7 +43,7 @@ pub(super) fn run(
     report.figure("published", rig.shared.published().iter().sum::<u64>() as f64);
     report.seen(&seen, rig.expected(&seen));
     report.span(span);
-    report.latency(&seen.latency, &publishers.stats.send_delay);
+    report.delivery_latency(&seen.latency, &publishers.stats);
     rig.report_problems(&mut report);
     Ok(report)
 }

@@ -91,7 +91,7 @@ pub(super) fn run(
     report.percentiles("opening", &seen.opening.whole());
     if live {
         // These latencies include the time that a consumer was disconnected.
-        report.latency(&seen.latency, &publishers.stats.send_delay);
+        report.delivery_latency(&seen.latency, &publishers.stats);
     }
     rig.report_problems(&mut report);
     Ok(report)

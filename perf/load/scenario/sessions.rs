@@ -60,7 +60,7 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     }
     report.span(span);
     report.percentiles("answer", &publishers.stats.response_times.whole());
-    report.latency(&seen.latency, &publishers.stats.send_delay);
+    report.delivery_latency(&seen.latency, &publishers.stats);
     rig.report_problems(&mut report);
     Ok(report)
 }

@@ -105,7 +105,7 @@ fn load_once(
     } else {
         report.seen(&seen, rig.expected(&seen));
         report.span(span);
-        report.latency(&seen.latency, &publishers.stats.send_delay);
+        report.delivery_latency(&seen.latency, &publishers.stats);
     }
     rig.report_problems(report);
     Ok(seen)

@@ -4,11 +4,12 @@ mod search;
 
 use std::time::{Duration, Instant};
 
-use crate::load::arguments::{BackgroundConsumerArgs, CONSUMERS_MAX, Command, Common, ConsumerArgs, LoadArgs};
+use crate::load::arguments::{BackgroundConsumerArgs, CONSUMERS_MAX, Command, Common, ConsumerArgs, Filter, LoadArgs};
 use crate::load::failure::{Failure, is_out_of_ports};
-use crate::load::report::{Report, Step, Steps, Verdict, shown};
+use crate::load::report::{Report, Step, Steps, Verdict};
 use crate::load::schedule::Bottleneck;
 use crate::load::target::Target;
+use crate::load::units::{duration, shown};
 
 use search::{Search, Trial};
 
@@ -20,6 +21,11 @@ const RATE_MAX: u32 = 100_000_000;
 const CONFIRMATION_FACTOR: u32 = 4;
 /// The pause in which the server can finish with a step that failed, and close its connections.
 const RECOVERY: Duration = Duration::from_millis(250);
+
+/// A step gets so many publishers that each waits for a response at most this fraction of the time. Proxies forward a
+/// connection's requests one at a time, so fewer publishers would limit the rate.
+const PUBLISHER_UTILIZATION: f64 = 0.25;
+const PUBLISHERS_MAX: u32 = 256;
 
 /// Runs and judges another scenario.
 type RunScenario<'a> = &'a dyn Fn(&Command, &Common) -> Result<Report, Failure>;
@@ -34,6 +40,12 @@ pub(super) fn run(
     if load.pace.events.is_some() || load.pace.window.is_some() || load.recorded_timing {
         let what = "capacity sets the pace itself; remove --events, --window and --recorded-timing";
         return Err(Failure::Usage(what.into()));
+    }
+    let needed =
+        load.pace.duration.saturating_mul(1 + CONFIRMATION_FACTOR).saturating_add(load.pace.warmup.saturating_mul(2));
+    if needed >= time_limit {
+        let needed = humantime::format_duration(needed);
+        return Err(Failure::Usage(format!("--time-limit: one step and its confirmation take {needed}; allow more")));
     }
     let p99 = common.p99.unwrap_or(DEFAULT_P99);
     let common = Common { p99: Some(p99), deadline: Instant::now().checked_add(time_limit), ..common.clone() };
@@ -52,8 +64,19 @@ pub(super) fn run(
         best: None,
         limit: None,
     };
-    let is_finished = capacity.search()?;
-    Ok(capacity.report(is_finished))
+    let ending = capacity.search()?;
+    Ok(capacity.report(ending))
+}
+
+/// How a search ended.
+enum Ending {
+    Finished,
+    /// By a signal or the time limit.
+    Interrupted,
+    /// The server did not recover from this load.
+    ServerGone(u32),
+    /// In this run, the server damaged, duplicated or reordered events, which no load excuses.
+    Corrupt(Box<Report>),
 }
 
 /// A search in progress.
@@ -73,53 +96,76 @@ struct Capacity<'a> {
 }
 
 impl Capacity<'_> {
-    /// Runs the steps. Returns whether the search came to its end.
-    fn search(&mut self) -> Result<bool, Failure> {
+    fn search(&mut self) -> Result<Ending, Failure> {
         let mut repeated = None;
         while let Some(trial) = self.search.next(self.must_hurry()) {
-            let began = Instant::now();
-            let outcome = (self.run_scenario)(&self.scenario(trial), self.common);
+            let (began, publishers) = (Instant::now(), self.publishers(trial));
+            let outcome = (self.run_scenario)(&self.scenario(trial, publishers), self.common);
             if self.common.is_interrupted() {
-                return Ok(false);
+                return Ok(Ending::Interrupted);
             }
             let report = match outcome {
                 Ok(report) => report,
-                // At the first load, an error is more likely a mistake than a limit.
-                Err(failure) if self.steps.steps.is_empty() => return Err(failure),
+                Err(failure) if self.is_mistake(&failure) => return Err(failure),
                 Err(failure) => failed_run(&failure),
             };
             if !trial.confirms {
                 self.step_time = began.elapsed();
             }
-            let step = Step::of(trial.load, trial.confirms, &report);
+            let step = Step::of(trial.load, publishers, trial.confirms, &report);
             self.common.progress.print(&step.line(self.steps.unit));
+            self.steps.steps.push(step.clone());
+            if report.is_corrupt() {
+                return Ok(Ending::Corrupt(Box::new(report)));
+            }
             // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
             let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
-            let may_be_noise = report.verdict() == Verdict::TooSlow && is_median_fast && !trial.confirms;
-            if !may_be_noise || repeated.replace(trial) == Some(trial) {
+            let is_doubtful = (is_median_fast && !trial.confirms) || self.publishers(trial) > publishers;
+            let repeats = report.verdict() == Verdict::TooSlow && is_doubtful && repeated.replace(trial) != Some(trial);
+            if !repeats {
                 self.record(trial, &step, report);
             }
-            if step.miss.is_some() {
-                self.await_recovery();
+            if step.miss.is_some() && !self.await_recovery() && !self.common.is_interrupted() {
+                return Ok(Ending::ServerGone(trial.load));
             }
-            self.steps.steps.push(step);
         }
-        Ok(true)
+        Ok(Ending::Finished)
     }
 
-    /// Returns whether another short run would leave too little time for a confirmation.
+    /// Returns whether a failure ends the search, because no load has run yet and a lower one would fail too.
+    fn is_mistake(&self, failure: &Failure) -> bool {
+        self.steps.steps.is_empty() && !(failure.is_overload() && self.load.pace.rate.is_some())
+    }
+
+    /// Returns whether another run would leave too little time for a confirmation.
     fn must_hurry(&self) -> bool {
         // A run that fails can take twice as long, because its backlog must drain.
-        let needed = self.step_time * 3 + self.load.pace.duration * CONFIRMATION_FACTOR;
+        let needed = self.step_time.saturating_mul(3).saturating_add(self.load.pace.duration * CONFIRMATION_FACTOR);
         self.common.deadline.is_some_and(|deadline| deadline.saturating_duration_since(Instant::now()) < needed)
     }
 
-    fn scenario(&self, trial: Trial) -> Command {
-        let (mut consumers, mut load) = (self.consumers.clone(), self.load.clone());
-        match load.pace.rate {
-            Some(_) => consumers.consumers = trial.load,
-            None => load.pace.rate = Some(trial.load.into()),
-        }
+    /// Returns the number of publishers for a run, from the lowest median latency so far.
+    fn publishers(&self, trial: Trial) -> u32 {
+        let fastest_us = self.steps.steps.iter().filter_map(|step| step.p50_us).reduce(f64::min).unwrap_or(0.0);
+        let batches_per_s = self.load.pace.rate.unwrap_or(trial.load.into()) / f64::from(self.load.pace.batch);
+        let wanted = (batches_per_s * fastest_us / 1e6 / PUBLISHER_UTILIZATION).ceil() as u32;
+        // Each publisher needs a session, and a session without consumers would change the workload.
+        let followed = match self.consumers.filter {
+            Filter::All => u32::MAX,
+            Filter::Sessions(count) => count.saturating_mul(self.consumer_count(trial)),
+        };
+        wanted.min(PUBLISHERS_MAX).min(self.load.sessions.unwrap_or(followed)).max(self.load.pace.publishers)
+    }
+
+    fn consumer_count(&self, trial: Trial) -> u32 {
+        if self.load.pace.rate.is_some() { trial.load } else { self.consumers.consumers }
+    }
+
+    fn scenario(&self, trial: Trial, publishers: u32) -> Command {
+        let consumers = ConsumerArgs { consumers: self.consumer_count(trial), ..self.consumers.clone() };
+        let mut load = self.load.clone();
+        load.pace.publishers = publishers;
+        load.pace.rate.get_or_insert(trial.load.into());
         load.pace.duration *= if trial.confirms { CONFIRMATION_FACTOR } else { 1 };
         Command::Fanout { consumers, load, background: BackgroundConsumerArgs::default() }
     }
@@ -135,54 +181,71 @@ impl Capacity<'_> {
         }
     }
 
-    /// Waits until the server answers again, for at most `--patience`.
-    fn await_recovery(&self) {
+    /// Waits for at most `--patience`, and returns whether the server answers again.
+    fn await_recovery(&self) -> bool {
         let Common { target, kind, source, patience, .. } = self.common;
         let (began, target) = (Instant::now(), Target::list(target, *kind, source));
+        let answers = |server: &Target| server.preflight().map_or_else(|failure| is_local(&failure), |()| true);
         loop {
             std::thread::sleep(RECOVERY);
-            let is_answering = target.as_ref().is_ok_and(|it| it.servers().all(|server| server.preflight().is_ok()));
+            let is_answering = target.as_ref().is_ok_and(|target| target.servers().all(answers));
             if is_answering || began.elapsed() > *patience || self.common.is_interrupted() {
-                return;
+                return is_answering;
             }
         }
     }
 
     /// Returns the report of the best run, with the results of the search.
-    fn report(self, is_finished: bool) -> Report {
-        let Steps { unit, p99, .. } = self.steps;
-        let amount = |load: u32| format!("{} {unit}", shown(load.into()));
+    fn report(mut self, ending: Ending) -> Report {
         // After a failed confirmation, the short run at that load counts for nothing.
-        let best = self.best.filter(|(trial, _)| self.limit.as_ref().is_none_or(|(failed, ..)| trial.load < *failed));
+        let failed = self.limit.as_ref().map_or(u32::MAX, |(load, ..)| *load);
+        let best = self.best.take().filter(|(trial, _)| trial.load < failed);
         let (best, mut report) = best.map_or((None, Report::new("")), |(trial, report)| (Some(trial), report));
-        report.scenario = "capacity";
-        report.bottleneck = self.limit.map(|(load, part, why)| (part, format!("at {}, {why}", amount(load))));
-        let ended_by = if self.common.is_signalled() { "interrupted" } else { "--time-limit was reached" };
-        match best {
-            Some(Trial { load, confirms: true }) => {
-                let is_generator = matches!(report.bottleneck, Some((Bottleneck::Generator, _)));
-                let bound = match (is_generator, self.search.is_precise()) {
-                    (true, _) => "; aep-load gave out first, so the server may carry more",
-                    (false, false) => "; --time-limit ended the search early, so the server may carry more",
-                    (false, true) => "",
-                };
-                let (figure, fixed) = match self.load.pace.rate {
-                    Some(rate) => ("capacity_consumers", format!("at {} events/s", shown(rate))),
-                    None => {
-                        ("capacity_events_per_s", format!("with {} consumers", shown(self.consumers.consumers.into())))
-                    }
-                };
-                report.headline_figure(figure, load.into());
-                report.conclusion = Some(format!("{} {fixed} stay within a p99 of {p99:?}{bound}", amount(load)));
+        report.bottleneck =
+            self.limit.take().map(|(load, part, why)| (part, format!("at {}, {why}", self.amount(load))));
+        let passed = self.steps.steps.iter().filter(|step| step.miss.is_none() && step.load < failed);
+        let unconfirmed = match passed.map(|step| step.load).max() {
+            Some(load) => format!("the highest load that passed was {}", self.amount(load)),
+            None => "no load has passed".into(),
+        };
+        match (ending, best.filter(|trial| trial.confirms)) {
+            (Ending::Corrupt(corrupt), _) => report = *corrupt,
+            (Ending::ServerGone(load), _) => {
+                report.incomplete =
+                    Some(format!("the server stopped answering at {}; {unconfirmed}", self.amount(load)));
             }
-            _ if is_finished => report.miss(format!("no load stayed within a p99 of {p99:?} without losing events")),
-            Some(Trial { load, .. }) => {
-                report.incomplete = Some(format!("{ended_by}; {} passed, but were not confirmed", amount(load)));
+            (Ending::Interrupted, _) if self.common.is_signalled() => {
+                report.incomplete = Some(format!("interrupted; {unconfirmed}"));
             }
-            None => report.incomplete = Some(format!("{ended_by} before any load was confirmed")),
+            (_, Some(trial)) => self.conclude(trial.load, &mut report),
+            (Ending::Interrupted, None) => {
+                report.incomplete = Some(format!("--time-limit was reached before a confirmation; {unconfirmed}"));
+            }
+            (Ending::Finished, None) => {
+                report
+                    .miss(format!("no load stayed within a p99 of {} without losing events", duration(self.steps.p99)));
+            }
         }
+        report.scenario = "capacity";
         report.steps = Some(self.steps);
         report
+    }
+
+    /// Adds the confirmed load to its report.
+    fn conclude(&self, load: u32, report: &mut Report) {
+        let bound = match report.bottleneck {
+            Some((Bottleneck::Generator, _)) => "; aep-load was the limit, so the server may carry more",
+            _ if !self.search.is_precise() => "; --time-limit ended the search early, so the server may carry more",
+            _ => "",
+        };
+        let figure = if self.load.pace.rate.is_some() { "capacity_consumers" } else { "capacity_events_per_s" };
+        report.headline_figure(figure, load.into());
+        let (amount, p99) = (self.amount(load), duration(self.steps.p99));
+        report.conclusion = Some(format!("the capacity is {amount} within a p99 of {p99}{bound}"));
+    }
+
+    fn amount(&self, load: u32) -> String {
+        format!("{} {}", shown(load.into()), self.steps.unit)
     }
 }
 
@@ -190,8 +253,13 @@ impl Capacity<'_> {
 fn failed_run(failure: &Failure) -> Report {
     let mut report = Report::new("fanout");
     report.incomplete = Some(failure.to_string());
-    let is_local = matches!(failure, Failure::Usage(_) | Failure::Local(..))
-        || matches!(failure, Failure::Unreachable(_, error) if is_out_of_ports(error));
-    report.bottleneck = is_local.then(|| (Bottleneck::Generator, "aep-load could not produce this load".into()));
+    report.bottleneck =
+        is_local(failure).then(|| (Bottleneck::Generator, "aep-load could not produce this load".into()));
     report
+}
+
+/// Returns whether a failure comes from the limits of the generator or its machine.
+fn is_local(failure: &Failure) -> bool {
+    matches!(failure, Failure::Usage(_) | Failure::Local(..))
+        || matches!(failure, Failure::Unreachable(_, error) if is_out_of_ports(error))
 }

@@ -1,18 +1,17 @@
 //! Chooses the loads that `capacity` tries.
 //!
 //! The load doubles until it fails, or halves until it passes. Bisection then narrows the range, and a longer run
-//! confirms the highest load that passed. If that run fails, the load goes down in growing steps until one passes.
+//! confirms the highest load that passed. If that run fails, the search continues with longer runs only: the load goes
+//! down in growing steps until one passes, and is bisected again.
 
 /// Bisection ends when the load that failed is at most this many times the load that passed.
 const PRECISION: f64 = 1.05;
-/// The step down after a failed confirmation doubles after this many failures.
-const FAILURES_PER_DOUBLING: u32 = 3;
 
 /// One run of the search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Trial {
     pub(super) load: u32,
-    /// Whether this is a longer run, which ends the search if it passes.
+    /// Whether this is a longer run, which can be the result.
     pub(super) confirms: bool,
 }
 
@@ -20,64 +19,57 @@ pub(super) struct Trial {
 pub(super) struct Search {
     start: u32,
     max: u32,
-    /// The highest load that passed, and the lowest that failed.
-    passed: Option<u32>,
+    /// The highest load that passed, and the lowest that failed. Once a longer run has failed, short runs do not count.
+    passed: Option<Trial>,
     failed: Option<u32>,
-    failed_confirmations: u32,
-    is_confirmed: bool,
+    failed_confirmations: i32,
 }
 
 impl Search {
     /// Starts a search among the loads from 1 to `max`.
     pub(super) fn new(start: u32, max: u32) -> Self {
-        Self {
-            start: start.clamp(1, max),
-            max,
-            passed: None,
-            failed: None,
-            failed_confirmations: 0,
-            is_confirmed: false,
-        }
+        Self { start: start.clamp(1, max), max, passed: None, failed: None, failed_confirmations: 0 }
     }
 
-    /// Returns the next run, or `None` at the end. With `hurry`, it confirms the best load so far if there is one.
+    /// Returns the next run, or `None` at the end. With `hurry`, it settles for the best load so far if there is one.
     pub(super) fn next(&self, hurry: bool) -> Option<Trial> {
-        let trial = |load| Some(Trial { load, confirms: false });
-        let confirmation = |load| (load > 0).then_some(Trial { load, confirms: true });
-        match (self.passed, self.failed) {
-            _ if self.is_confirmed => None,
-            (_, Some(failed)) if self.failed_confirmations > 0 => {
-                let doublings = (self.failed_confirmations - 1) / FAILURES_PER_DOUBLING;
-                let step = ((PRECISION - 1.0) * 2_f64.powf(doublings.into())).min(0.5);
-                confirmation((f64::from(failed) * (1.0 - step)) as u32)
+        let confirms = self.failed_confirmations > 0;
+        let load = match (self.passed, self.failed) {
+            (None, None) => self.start,
+            (None, Some(failed)) => {
+                let step = if confirms { PRECISION.powf(2_f64.powi(self.failed_confirmations - 1)) } else { 2.0 };
+                ((f64::from(failed) / step.min(2.0)).ceil() as u32).min(failed - 1)
             }
-            (None, None) => trial(self.start),
-            (None, Some(failed)) => trial(failed / 2).filter(|_| failed > 1),
-            (Some(passed), _) if hurry || self.is_precise() => confirmation(passed),
-            (Some(passed), None) => trial(passed.saturating_mul(2).min(self.max)),
+            (Some(passed), _) if hurry || self.is_precise() => {
+                return (!passed.confirms).then_some(Trial { confirms: true, ..passed });
+            }
+            (Some(passed), None) => passed.load.saturating_mul(2).min(self.max),
             (Some(passed), Some(failed)) => {
-                let middle = (f64::from(passed) * f64::from(failed)).sqrt() as u32;
-                trial(middle.clamp(passed + 1, failed - 1))
+                let middle = (f64::from(passed.load) * f64::from(failed)).sqrt() as u32;
+                middle.clamp(passed.load + 1, failed - 1)
             }
+        };
+        (load > 0).then_some(Trial { load, confirms })
+    }
+
+    pub(super) fn record(&mut self, trial: Trial, has_passed: bool) {
+        if has_passed {
+            self.passed = Some(trial);
+            return;
+        }
+        self.failed = Some(trial.load);
+        if trial.confirms {
+            self.failed_confirmations += 1;
+            self.passed = self.passed.filter(|passed| passed.confirms);
         }
     }
 
-    pub(super) fn record(&mut self, Trial { load, confirms }: Trial, has_passed: bool) {
-        *(if has_passed { &mut self.passed } else { &mut self.failed }) = Some(load);
-        self.is_confirmed = confirms && has_passed;
-        self.failed_confirmations += u32::from(confirms && !has_passed);
-    }
-
-    /// Returns whether no further short run could improve the result by much.
+    /// Returns whether no further load could improve the result by much.
     pub(super) fn is_precise(&self) -> bool {
-        match (self.passed, self.failed) {
-            (Some(passed), Some(failed)) => {
-                self.failed_confirmations > 0
-                    || failed - 1 <= passed
-                    || f64::from(failed) <= f64::from(passed) * PRECISION
-            }
-            (passed, _) => passed == Some(self.max),
-        }
+        self.passed.is_some_and(|Trial { load, .. }| match self.failed {
+            Some(failed) => failed - 1 <= load || f64::from(failed) <= f64::from(load) * PRECISION,
+            None => load == self.max,
+        })
     }
 }
 
@@ -94,7 +86,7 @@ mod tests {
         while let Some(trial) = search.next(false) {
             assert!((1..=max).contains(&trial.load) && runs < 100, "{trial:?} in run {runs}");
             let has_passed = trial.load <= if trial.confirms { long } else { short };
-            confirmed = (has_passed && trial.confirms).then_some(trial.load);
+            confirmed = confirmed.max((has_passed && trial.confirms).then_some(trial.load));
             search.record(trial, has_passed);
             runs += 1;
         }
@@ -106,13 +98,13 @@ mod tests {
         fn the_result_is_just_below_the_capacity_even_if_short_runs_carry_more(
             start in 1_u32..100_000,
             exponent in 0.0..6.0_f64,
-            excess in 1.0..1.15_f64,
+            excess in 1.0..4.0_f64,
         ) {
             let capacity = 10_f64.powf(exponent) as u32;
             let (found, runs) = search(start, 10_000_000, (f64::from(capacity) * excess) as u32, capacity);
             let found = found.unwrap();
-            prop_assert!(found <= capacity && f64::from(found) >= 0.9 * f64::from(capacity), "{found} for {capacity}");
-            prop_assert!(runs <= 30);
+            prop_assert!(found <= capacity && f64::from(found) >= 0.95 * f64::from(capacity), "{found} for {capacity}");
+            prop_assert!(runs <= 35);
         }
     }
 

@@ -84,7 +84,8 @@ fn schedule(fleet: &Fleet<'_>, runnable: f64) -> Option<Schedule> {
     let too_few =
         "each phone waits for its reply, so too few phones make this many calls; raise --phones or --accounts";
     has_rate.then(|| Schedule {
-        generator_limit: is_outrun.then_some(too_few),
+        generator_limit: is_outrun.then(|| (Duration::MAX, too_few.into())),
+        reconnects: 0,
         not_sent: fleet.seen.not_sent,
         is_stalled: fleet.seen.tally.lost > 0,
         is_interrupted: fleet.is_interrupted(),

@@ -1,0 +1,93 @@
+//! The publishers' measurements of one phase, and whether there were too few publishers for its rate.
+
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+
+use crate::load::latencies::Latencies;
+use crate::load::schedule::p99;
+use crate::load::span::nanoseconds;
+use crate::load::units::duration;
+
+/// With a shorter round trip, waiting for it cannot be told apart from the server's work.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
+/// The round trips for which a reconnect holds a publisher up: the close, TCP, TLS and the repeated requests.
+const RECONNECT_ROUND_TRIPS: u32 = 4;
+/// Reconnects can explain the p99 if they delay this fraction of the batches.
+const DELAYED_SHARE_MIN: f64 = 0.005;
+
+#[derive(Debug)]
+pub(crate) struct PublisherStats {
+    /// Nanoseconds from when a scheduled batch could be sent until it was sent.
+    pub(crate) send_delay: Histogram<u64>,
+    /// The times from when a batch was due until its response.
+    pub(crate) response_times: Latencies,
+    /// Nanoseconds between two responses on a connection, if the second request was in flight at the first.
+    pub(super) response_gaps: Histogram<u64>,
+    /// The ages of the deliveries that were outstanding when the server was found to be silent.
+    pub(crate) unanswered_deliveries: Latencies,
+    /// The time between two batches of one publisher, at a fixed rate.
+    pub(super) period: Option<Duration>,
+    /// Bytes of events sent.
+    pub(crate) bytes: u64,
+    /// Events that were due but never sent.
+    pub(crate) not_sent: u64,
+    pub(crate) reconnects: u64,
+}
+
+impl PublisherStats {
+    pub(super) fn new() -> Self {
+        Self {
+            send_delay: nanoseconds(),
+            response_times: Latencies::new(),
+            response_gaps: nanoseconds(),
+            unanswered_deliveries: Latencies::new(),
+            period: None,
+            bytes: 0,
+            not_sent: 0,
+            reconnects: 0,
+        }
+    }
+
+    /// Returns the p99 response time and an explanation, if more publishers would have avoided that delay.
+    pub(crate) fn shortage(&self, round_trip: Duration) -> Option<(Duration, String)> {
+        let period = self.period.filter(|_| round_trip >= ROUND_TRIP_MIN)?;
+        let responses = self.response_times.whole();
+        let gap = Duration::from_nanos(self.response_gaps.value_at_percentile(50.0));
+        let is_serialized = gap > period.mul_f64(1.05) && (round_trip / 2..round_trip * 2).contains(&gap);
+        let pause = round_trip * RECONNECT_ROUND_TRIPS;
+        let delayed = self.reconnects as f64 * pause.div_duration_f64(period).max(1.0);
+        let cause = if is_serialized {
+            format!(
+                "a publisher got only one response every {}, as behind a proxy that does not pipeline",
+                duration(gap)
+            )
+        } else if delayed > responses.len() as f64 * DELAYED_SHARE_MIN && p99(&responses) <= pause * 2 {
+            "events waited while their publisher reconnected".to_owned()
+        } else {
+            return None;
+        };
+        Some((p99(&responses), format!("{cause}; raise --publishers or use --publish ws")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MILLISECOND: u64 = 1_000_000;
+
+    /// Returns the stats of 4,000 batches at 500 per second, of which 3 % take `slow_ms`.
+    fn stats(reconnects: u64, slow_ms: u64) -> PublisherStats {
+        let mut stats = PublisherStats { period: Some(Duration::from_millis(2)), reconnects, ..PublisherStats::new() };
+        stats.response_times.record_many(0, 21 * MILLISECOND, 3880);
+        stats.response_times.record_many(0, slow_ms * MILLISECOND, 120);
+        stats
+    }
+
+    #[test]
+    fn reconnects_explain_only_a_delay_of_a_few_round_trips() {
+        let explains = |stats: PublisherStats| stats.shortage(Duration::from_millis(20)).is_some();
+        assert_eq!([stats(4, 80), stats(0, 80), stats(4, 2000)].map(explains), [true, false, false]);
+    }
+}
