@@ -19,7 +19,7 @@ use super::network::{Congestion, IdleNetwork};
 use super::process::{self, ThreadTime};
 use super::publishers::{Pace, Publishers};
 use super::report::Report;
-use super::schedule::{Schedule, p99};
+use super::schedule::{BUSY, Schedule, p99};
 use super::shared::Shared;
 use super::span::{Span, Timeline};
 use super::target::Target;
@@ -248,6 +248,7 @@ impl<'a> Rig<'a> {
         };
         // A phase limited only by its event count has no planned duration.
         self.common.progress.next(if pace.duration == Duration::MAX { Duration::ZERO } else { pace.duration });
+        self.shared.longest_read_pass.store(0, Ordering::Relaxed);
         let (failed, done) = (AtomicBool::new(false), AtomicBool::new(false));
         let (target, shared, is_done) = (&*self.target, &*self.shared, &done);
         let round_trip = network.unwrap_or_default().round_trip;
@@ -278,7 +279,13 @@ impl<'a> Rig<'a> {
         // A consumer's failure also stops publishing, so it takes precedence.
         let ended = self.shared.take_failure().or(published.err());
         let ended = ended.or_else(|| self.shared.is_publishing_stopped().then_some(Failure::Interrupted));
+        if ended.is_some() {
+            self.shared.stop_publishing();
+        }
         let mut span = self.span(&before, Some(publisher_time), timeline);
+        let is_publishing_saturated =
+            (publisher_time.running + publisher_time.waiting).as_secs_f64() >= BUSY * span.seconds;
+        let read_pass = Duration::from_nanos(self.shared.longest_read_pass.load(Ordering::Relaxed));
         span.schedule = congestion.map(|congestion| Schedule {
             not_sent: publishers.stats.not_sent,
             is_stalled: ended.is_some() || span.excused > 0 || !self.shared.is_settled(),
@@ -287,6 +294,8 @@ impl<'a> Rig<'a> {
             reconnects: publishers.stats.reconnects,
             send_delay: p99(&publishers.stats.send_delay),
             runnable: span.runnable,
+            read_pass: (!is_publishing_saturated).then_some(read_pass),
+            publishers_factor: publishers.stats.publishers_factor(round_trip),
             round_trip,
             congestion,
         });

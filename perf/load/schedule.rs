@@ -12,6 +12,9 @@ use super::units::duration;
 pub(crate) const OVERDUE_GRACE: Duration = Duration::from_secs(1);
 /// The fraction of the time from which a thread that runs or waits for a CPU counts as saturated.
 pub(crate) const BUSY: f64 = 0.9;
+/// A busy consumer thread explains a delay of up to this many of its passes over its sockets. It is also busy when it
+/// keeps up with a saturated server, but its passes are then short.
+const READ_PASSES_MAX: u32 = 20;
 /// The queueing delay and the packet loss from which the network counts as congested.
 const QUEUEING_MAX: Duration = Duration::from_millis(5);
 const LOSS_MAX: f64 = 0.01;
@@ -33,6 +36,10 @@ pub(crate) struct Schedule {
     pub(crate) send_delay: Duration,
     /// The fraction of the time in which the generator's busiest thread ran or waited for a CPU.
     pub(crate) runnable: f64,
+    /// If only consumer threads can be saturated: the longest time that one needed to read all its sockets.
+    pub(crate) read_pass: Option<Duration>,
+    /// How many times more publishers the rate needs, if each connection is what limits it.
+    pub(crate) publishers_factor: Option<f64>,
     /// The time for a trivial request without load.
     pub(crate) round_trip: Duration,
     pub(crate) congestion: Congestion,
@@ -71,7 +78,7 @@ impl Schedule {
         let own_limit = self.generator_limit.as_ref().filter(|(explained, _)| *explained >= p99 / 2);
         Some(if let Some((_, reason)) = own_limit {
             (Bottleneck::Generator, reason.clone())
-        } else if runnable >= BUSY {
+        } else if runnable >= BUSY && self.read_pass.is_none_or(|pass| pass * READ_PASSES_MAX >= delay) {
             (Bottleneck::Generator, "a thread of aep-load needed all of a CPU; give it more or faster CPUs".into())
         } else if send_delay * 2 >= delay {
             (Bottleneck::Generator, format!("aep-load itself sent events {} late (p99)", duration(send_delay)))
@@ -82,8 +89,7 @@ impl Schedule {
         } else if loss >= LOSS_MAX {
             (Bottleneck::Network, format!("{:.1} % of TCP segments were lost or reordered", loss * 100.0))
         } else {
-            let failing =
-                if p99 > acceptable || self.not_sent > 0 { "fell behind" } else { "did not deliver all events" };
+            let failing = if p99 > acceptable || self.not_sent > 0 { "fell behind" } else { "refused or lost events" };
             (Bottleneck::Server, format!("it, or a proxy in front of it, {failing}"))
         })
     }
@@ -116,6 +122,8 @@ mod tests {
             (Schedule { not_sent: 1, ..calm() }, 5, Some(Server)),
             (Schedule { is_stalled: true, ..calm() }, 5, Some(Server)),
             (Schedule { runnable: 0.95, ..calm() }, 500, Some(Generator)),
+            (Schedule { runnable: 0.95, read_pass: Some(ms(100)), ..calm() }, 500, Some(Generator)),
+            (Schedule { runnable: 0.95, read_pass: Some(ms(5)), ..calm() }, 500, Some(Server)),
             (Schedule { send_delay: ms(300), ..calm() }, 500, Some(Generator)),
             (congested(ms(40), 0.0), 500, Some(Network)),
             (congested(ms(1), 0.03), 500, Some(Network)),

@@ -44,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) excused: AtomicU64,
     /// Incremented while publishers wait for their schedule, so that a long pause does not count as a stall.
     pub(crate) scheduled_waits: AtomicU64,
+    /// The longest time that a consumer thread has needed to read all its ready sockets once, in nanoseconds.
+    pub(crate) longest_read_pass: AtomicU64,
     /// Deliveries expected for the events sent.
     pub(crate) due: AtomicU64,
     /// First-time deliveries, plus the events that a `dropped` or `gap` notice accounted for.
@@ -83,6 +85,7 @@ impl Shared {
             foreign_bytes: AtomicU64::new(0),
             excused: AtomicU64::new(0),
             scheduled_waits: AtomicU64::new(0),
+            longest_read_pass: AtomicU64::new(0),
             due: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
             unsettled: AtomicU64::new(0),

@@ -120,13 +120,13 @@ fn one_publisher_behind_a_serial_proxy_is_the_limit_and_capacity_adds_more() {
     let proxy = shaping::start(relay.address(), shape);
     let (status, report, stderr) = run(&mut command("fanout --consumers 1 --rate 40 --duration 1s", proxy));
     assert_eq!((status, &report["bottleneck"]), (Some(3), &"generator".into()), "{stderr}{report:#}");
-    assert!(report["notes"].to_string().contains("raise --publishers"), "{report:#}");
+    assert!(report["notes"].to_string().contains("more --publishers"), "{report:#}");
 
     let search = "capacity --consumers 1 --rate 40 --p99 1s --duration 1s --warmup 0s --time-limit 5m";
     let mut child = start(&mut command(search, proxy));
     let steps: Vec<_> = BufReader::new(child.stderr.as_mut().unwrap()).lines().take(2).map(Result::unwrap).collect();
     child.kill().and_then(|()| child.wait()).unwrap();
-    assert!(steps[0].contains("failed") && steps[1].ends_with("passed"), "{steps:?}");
+    assert!(steps[0].contains("failed") && steps[1].contains("passed with"), "{steps:?}");
 }
 
 #[test]

@@ -92,7 +92,7 @@ impl ConsumerWorker {
     }
 
     pub(crate) fn run(mut self) -> ConsumerStats {
-        let mut events = Events::with_capacity(1024);
+        let mut events = Events::with_capacity(self.consumers.len().max(1024));
         let mut buffer = vec![0; BUFFER_BYTES];
         let start = self.shared.now();
         while !self.stop.load(Ordering::Relaxed) && !self.shared.is_stopped() {
@@ -103,9 +103,11 @@ impl ConsumerWorker {
                 }
                 _ => {}
             }
+            let began = self.shared.now();
             for event in &events {
                 self.on_ready(event.token().0, event.is_read_closed(), &mut buffer);
             }
+            self.shared.longest_read_pass.fetch_max(self.shared.now() - began, Ordering::Relaxed);
             if let Err(failure) = self.acknowledger.acknowledge(self.poll.registry()) {
                 self.shared.fail(failure);
             }
@@ -296,7 +298,9 @@ impl ConsumerWorker {
             if consumer.plan.stalls {
                 self.seen.stalled_cut += u64::from(consumer.was_open && !consumer.is_open());
             } else if consumer.was_open {
-                self.seen.tally.add(&consumer.check.close(&published, consumer.is_mid_message()));
+                // If the run was cut short, the rest of a message may still be on its way.
+                let is_truncated = consumer.is_mid_message() && !self.shared.is_publishing_stopped();
+                self.seen.tally.add(&consumer.check.close(&published, is_truncated));
             }
             consumer.reset();
         }

@@ -13,6 +13,7 @@ pub(crate) mod trace;
 
 use std::sync::Arc;
 
+use memchr::arch::all::is_equal;
 use memchr::memchr;
 use memchr::memmem::Finder;
 
@@ -210,8 +211,9 @@ struct CachedEvent {
 impl CachedEvent {
     /// Returns the mark if the event and its labels equal the cached ones.
     fn read(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Option<Mark> {
-        let is_same =
-            self.event == event && labels.is_none_or(|labels| self.id == labels.id && self.name == labels.name);
+        // `==` would call musl's `memcmp` in the static build, which compares one byte at a time.
+        let is_same = is_equal(&self.event, event)
+            && labels.is_none_or(|labels| self.id == labels.id && self.name == labels.name);
         self.mark.filter(|_| is_same)
     }
 

@@ -49,12 +49,24 @@ impl PublisherStats {
         }
     }
 
+    /// Returns the median time between a busy connection's responses, if that is too long for the rate.
+    fn lagging_gap(&self) -> Option<Duration> {
+        let (period, gap) = (self.period?, Duration::from_nanos(self.response_gaps.value_at_percentile(50.0)));
+        (gap > period.mul_f64(1.05)).then_some(gap)
+    }
+
+    /// Returns how many times more publishers would keep up if each were answered as fast as now, unless they did.
+    pub(crate) fn publishers_factor(&self, round_trip: Duration) -> Option<f64> {
+        let lag = self.lagging_gap().zip(self.period).map(|(gap, period)| gap.div_duration_f64(period));
+        lag.or(self.shortage(round_trip).map(|_| 1.0))
+    }
+
     /// Returns the p99 response time and an explanation, if more publishers would have avoided that delay.
     pub(crate) fn shortage(&self, round_trip: Duration) -> Option<(Duration, String)> {
         let period = self.period.filter(|_| round_trip >= ROUND_TRIP_MIN)?;
         let responses = self.response_times.whole();
-        let gap = Duration::from_nanos(self.response_gaps.value_at_percentile(50.0));
-        let is_serialized = gap > period.mul_f64(1.05) && (round_trip / 2..round_trip * 2).contains(&gap);
+        let gap = self.lagging_gap().unwrap_or_default();
+        let is_serialized = (round_trip.mul_f64(0.9)..round_trip.mul_f64(1.5)).contains(&gap);
         let pause = round_trip * RECONNECT_ROUND_TRIPS;
         let delayed = self.reconnects as f64 * pause.div_duration_f64(period).max(1.0);
         let cause = if is_serialized {
@@ -67,7 +79,7 @@ impl PublisherStats {
         } else {
             return None;
         };
-        Some((p99(&responses), format!("{cause}; raise --publishers or use --publish ws")))
+        Some((p99(&responses), format!("{cause}; more --publishers will probably help")))
     }
 }
 

@@ -18,7 +18,8 @@ const UNITS: [(&str, &str); 9] = [
     ("_share_held", "processors"),
 ];
 /// Parts of JSON keys, and the words that replace them in labels.
-const WORDING: [(&str, &str); 21] = [
+const WORDING: [(&str, &str); 22] = [
+    ("capacity_events", "capacity"),
     ("capacity_consumers", "capacity"),
     ("not_sent", "due but not sent"),
     ("round_trip", "round trip without load"),

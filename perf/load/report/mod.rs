@@ -115,6 +115,10 @@ impl Report {
         self.figure_with_spread(name, value, None);
     }
 
+    pub(crate) fn value(&self, name: &str) -> Option<f64> {
+        self.figures.iter().find(|figure| figure.name == name).map(|figure| figure.value)
+    }
+
     /// Adds a figure before all others.
     pub(crate) fn headline_figure(&mut self, name: &str, value: f64) {
         self.figures.insert(0, Figure { name: name.into(), value, spread: None });

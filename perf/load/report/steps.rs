@@ -49,7 +49,9 @@ impl Step {
 
     pub(super) fn cells(&self) -> [String; 4] {
         let [p50, p99] = [self.p50_us, self.p99_us].map(|micros| micros.map_or("–".into(), time));
-        let run = if self.confirms { " in a longer run" } else { "" };
+        let publishers =
+            if self.publishers > 1 { format!(" with {} publishers", self.publishers) } else { String::new() };
+        let run = format!("{}{publishers}", if self.confirms { " in a longer run" } else { "" });
         let result = match self.miss.as_ref().zip(self.bottleneck) {
             Some((miss, bottleneck)) => format!("failed{run}: {miss} ({})", bottleneck.name()),
             None => format!("passed{run}"),

@@ -40,9 +40,14 @@ impl Report {
         });
     }
 
-    /// Returns whether a complete run had errors other than lost events.
+    /// Returns whether the run had errors other than lost events.
     pub(crate) fn is_corrupt(&self) -> bool {
-        self.has_corruption && self.incomplete.is_none()
+        self.has_corruption
+    }
+
+    /// Returns how many times more publishers the run may have needed, if it was too slow.
+    pub(crate) fn publishers_factor(&self) -> Option<f64> {
+        self.schedule.as_ref().filter(|_| self.verdict() == Verdict::TooSlow)?.publishers_factor
     }
 
     /// Marks the run as too slow, for this reason.

@@ -22,10 +22,11 @@ const CONFIRMATION_FACTOR: u32 = 4;
 /// The pause in which the server can finish with a step that failed, and close its connections.
 const RECOVERY: Duration = Duration::from_millis(250);
 
-/// A step gets so many publishers that each waits for a response at most this fraction of the time. Proxies forward a
-/// connection's requests one at a time, so fewer publishers would limit the rate.
-const PUBLISHER_UTILIZATION: f64 = 0.25;
+/// Publishers are added up to this number. Each time, their number is multiplied by this many times what was lacking.
 const PUBLISHERS_MAX: u32 = 256;
+const PUBLISHERS_HEADROOM: f64 = 4.0;
+/// More publishers have helped if they raise the achieved rate by this factor.
+const USEFUL_GAIN: f64 = 1.1;
 
 /// Runs and judges another scenario.
 type RunScenario<'a> = &'a dyn Fn(&Command, &Common) -> Result<Report, Failure>;
@@ -61,6 +62,8 @@ pub(super) fn run(
         search,
         steps: Steps { unit, p99, steps: Vec::new() },
         step_time: load.pace.warmup + load.pace.duration,
+        publishers: load.pace.publishers,
+        may_add_publishers: true,
         best: None,
         limit: None,
     };
@@ -75,8 +78,8 @@ enum Ending {
     Interrupted,
     /// The server did not recover from this load.
     ServerGone(u32),
-    /// In this run, the server damaged, duplicated or reordered events, which no load excuses.
-    Corrupt(Box<Report>),
+    /// At this load, the server damaged, duplicated or reordered events, which no load excuses.
+    Corrupt(u32, Box<Report>),
 }
 
 /// A search in progress.
@@ -89,6 +92,9 @@ struct Capacity<'a> {
     steps: Steps,
     /// How long the latest short run took, including its setup.
     step_time: Duration,
+    publishers: u32,
+    /// Cleared once more publishers have failed to help.
+    may_add_publishers: bool,
     /// The latest run that passed.
     best: Option<(Trial, Report)>,
     /// The lowest load that failed, what limited it, and the evidence.
@@ -97,39 +103,61 @@ struct Capacity<'a> {
 
 impl Capacity<'_> {
     fn search(&mut self) -> Result<Ending, Failure> {
-        let mut repeated = None;
         while let Some(trial) = self.search.next(self.must_hurry()) {
-            let (began, publishers) = (Instant::now(), self.publishers(trial));
-            let outcome = (self.run_scenario)(&self.scenario(trial, publishers), self.common);
-            if self.common.is_interrupted() {
-                return Ok(Ending::Interrupted);
-            }
-            let report = match outcome {
-                Ok(report) => report,
-                Err(failure) if self.is_mistake(&failure) => return Err(failure),
-                Err(failure) => failed_run(&failure),
-            };
-            if !trial.confirms {
-                self.step_time = began.elapsed();
-            }
-            let step = Step::of(trial.load, publishers, trial.confirms, &report);
-            self.common.progress.print(&step.line(self.steps.unit));
-            self.steps.steps.push(step.clone());
+            let Some((step, report)) = self.try_load(trial)? else { return Ok(Ending::Interrupted) };
             if report.is_corrupt() {
-                return Ok(Ending::Corrupt(Box::new(report)));
+                return Ok(Ending::Corrupt(trial.load, Box::new(report)));
             }
-            // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
-            let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
-            let is_doubtful = (is_median_fast && !trial.confirms) || self.publishers(trial) > publishers;
-            let repeats = report.verdict() == Verdict::TooSlow && is_doubtful && repeated.replace(trial) != Some(trial);
-            if !repeats {
-                self.record(trial, &step, report);
-            }
-            if step.miss.is_some() && !self.await_recovery() && !self.common.is_interrupted() {
+            self.record(trial, &step, report);
+            if step.miss.is_some() && !self.await_recovery() && !self.common.is_signalled() {
                 return Ok(Ending::ServerGone(trial.load));
             }
         }
         Ok(Ending::Finished)
+    }
+
+    /// Runs a load, and runs it again if the first failure may not be the server's. Returns `None` if interrupted.
+    fn try_load(&mut self, trial: Trial) -> Result<Option<(Step, Report)>, Failure> {
+        let publishers = self.possible_publishers(trial, self.publishers);
+        let Some((step, first)) = self.run_step(trial, publishers)? else { return Ok(None) };
+        // Proxies, and the relay itself, handle a connection's requests one at a time.
+        let factor = first.publishers_factor().filter(|_| self.may_add_publishers);
+        let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
+        let more = self.possible_publishers(trial, wanted);
+        // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
+        let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
+        let may_be_noise = first.verdict() == Verdict::TooSlow && is_median_fast && !trial.confirms;
+        if more == publishers && !may_be_noise {
+            return Ok(Some((step, first)));
+        }
+        let Some((step, second)) = self.run_step(trial, more)? else { return Ok(None) };
+        if more > publishers {
+            let rate = |report: &Report| report.value("events_per_s").unwrap_or(0.0);
+            self.may_add_publishers = step.miss.is_none() || rate(&second) > rate(&first) * USEFUL_GAIN;
+            self.publishers = if self.may_add_publishers { more } else { publishers };
+        }
+        Ok(Some((step, second)))
+    }
+
+    /// Runs and prints one step. Returns `None` if it was interrupted.
+    fn run_step(&mut self, trial: Trial, publishers: u32) -> Result<Option<(Step, Report)>, Failure> {
+        let began = Instant::now();
+        let outcome = (self.run_scenario)(&self.scenario(trial, publishers), self.common);
+        if self.common.is_interrupted() {
+            return Ok(None);
+        }
+        let report = match outcome {
+            Ok(report) => report,
+            Err(failure) if self.is_mistake(&failure) => return Err(failure),
+            Err(failure) => failed_run(&failure),
+        };
+        if !trial.confirms {
+            self.step_time = began.elapsed();
+        }
+        let step = Step::of(trial.load, publishers, trial.confirms, &report);
+        self.common.progress.print(&step.line(self.steps.unit));
+        self.steps.steps.push(step.clone());
+        Ok(Some((step, report)))
     }
 
     /// Returns whether a failure ends the search, because no load has run yet and a lower one would fail too.
@@ -144,11 +172,8 @@ impl Capacity<'_> {
         self.common.deadline.is_some_and(|deadline| deadline.saturating_duration_since(Instant::now()) < needed)
     }
 
-    /// Returns the number of publishers for a run, from the lowest median latency so far.
-    fn publishers(&self, trial: Trial) -> u32 {
-        let fastest_us = self.steps.steps.iter().filter_map(|step| step.p50_us).reduce(f64::min).unwrap_or(0.0);
-        let batches_per_s = self.load.pace.rate.unwrap_or(trial.load.into()) / f64::from(self.load.pace.batch);
-        let wanted = (batches_per_s * fastest_us / 1e6 / PUBLISHER_UTILIZATION).ceil() as u32;
+    /// Returns the number of publishers that comes closest to `wanted` in this trial.
+    fn possible_publishers(&self, trial: Trial, wanted: u32) -> u32 {
         // Each publisher needs a session, and a session without consumers would change the workload.
         let followed = match self.consumers.filter {
             Filter::All => u32::MAX,
@@ -209,7 +234,11 @@ impl Capacity<'_> {
             None => "no load has passed".into(),
         };
         match (ending, best.filter(|trial| trial.confirms)) {
-            (Ending::Corrupt(corrupt), _) => report = *corrupt,
+            (Ending::Corrupt(load, corrupt), _) => {
+                report = *corrupt;
+                report.notes.extend(report.incomplete.take());
+                report.notes.push(format!("the search ended at {}; {unconfirmed}", self.amount(load)));
+            }
             (Ending::ServerGone(load), _) => {
                 report.incomplete =
                     Some(format!("the server stopped answering at {}; {unconfirmed}", self.amount(load)));

@@ -6,6 +6,8 @@
 
 /// Bisection ends when the load that failed is at most this many times the load that passed.
 const PRECISION: f64 = 1.05;
+/// When time is short, a failed load is divided by at least this, so that the next run is likely to pass.
+const HURRIED_STEP: f64 = 1.3;
 
 /// One run of the search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +40,7 @@ impl Search {
             (None, None) => self.start,
             (None, Some(failed)) => {
                 let step = if confirms { PRECISION.powf(2_f64.powi(self.failed_confirmations - 1)) } else { 2.0 };
+                let step = if hurry { step.max(HURRIED_STEP) } else { step };
                 ((f64::from(failed) / step.min(2.0)).ceil() as u32).min(failed - 1)
             }
             (Some(passed), _) if hurry || self.is_precise() => {

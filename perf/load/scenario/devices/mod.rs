@@ -86,6 +86,8 @@ fn schedule(fleet: &Fleet<'_>, runnable: f64) -> Option<Schedule> {
     has_rate.then(|| Schedule {
         generator_limit: is_outrun.then(|| (Duration::MAX, too_few.into())),
         reconnects: 0,
+        read_pass: None,
+        publishers_factor: None,
         not_sent: fleet.seen.not_sent,
         is_stalled: fleet.seen.tally.lost > 0,
         is_interrupted: fleet.is_interrupted(),
