@@ -173,7 +173,8 @@ fn load_generator_verifies_consumers_that_move_between_relays() {
     let Some(nats) = Nats::start() else { return };
     let relays = [nats.relay(), nats.relay(), nats.relay()];
     let targets = relays.each_ref().map(|relay| format!("http://{}", relay.address())).join(",");
-    let arguments = "resume --consumers 2 --rate 300 --duration 2s --cut-every 40 --patience 20s --target".split(' ');
+    let arguments =
+        "resume --consumers 2 --rate 300 --events 300 --duration 2m --cut-every 40 --patience 20s --target".split(' ');
     expect_success(Command::new(env!("CARGO_BIN_EXE_aep-load")).args(arguments).arg(targets).env("AEP_TOKEN", TOKEN));
     assert!(relays.iter().all(|relay| relay.metric("replays", "") > 0), "consumers resumed on every relay");
 }
