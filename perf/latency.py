@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Measure p99 latency against load for aep-relay and other servers. Writes latency.json and latency.svg.
 
-Each server is started and pinned as in perf/compare, and gets rising rates until it no longer carries one. A round
-measures every server, in an order that rotates between rounds. A point is the median over the rounds.
+Each server is started and pinned as in perf/compare, and gets rising rates until its p99 exceeds 1 s or a run
+fails. A round measures every server, in an order that rotates between rounds. A point is the median over the
+rounds.
 """
 
 import argparse
@@ -78,7 +79,7 @@ def climb(server: str, workload: Workload, options: argparse.Namespace) -> dict[
 
 
 def points(server: str, workload: Workload, rounds: list[dict[int, Result]]) -> list[dict[str, object]]:
-    """Return a server's points, up to the highest rate that it carried in most rounds."""
+    """Return a server's points, up to the highest rate that has a result in most rounds."""
     found: list[dict[str, object]] = []
     for rate in workload.rates:
         results = [results.get(rate, Result()) for results in rounds]

@@ -55,7 +55,8 @@ impl PublisherStats {
         (gap > period.mul_f64(1.05)).then_some(gap)
     }
 
-    /// Returns how many times more publishers would keep up if each were answered as fast as now, unless they did.
+    /// If the publishers fell behind, returns how many times as many would keep up at the current response rate. That
+    /// is 1 if only their reconnects were too slow.
     pub(crate) fn publishers_factor(&self, round_trip: Duration) -> Option<f64> {
         let lag = self.lagging_gap().zip(self.period).map(|(gap, period)| gap.div_duration_f64(period));
         lag.or(self.shortage(round_trip).map(|_| 1.0))

@@ -22,8 +22,9 @@ const CONFIRMATION_FACTOR: u32 = 4;
 /// The pause in which the server can finish with a step that failed, and close its connections.
 const RECOVERY: Duration = Duration::from_millis(250);
 
-/// Publishers are added up to this number. Each time, their number is multiplied by this many times what was lacking.
+/// Publishers are added up to this number.
 const PUBLISHERS_MAX: u32 = 256;
+/// A repeated step gets this many times the publishers that would just keep up.
 const PUBLISHERS_HEADROOM: f64 = 4.0;
 /// More publishers have helped if they raise the achieved rate by this factor.
 const USEFUL_GAIN: f64 = 1.1;
@@ -63,7 +64,8 @@ pub(super) fn run(
         steps: Steps { unit, p99, steps: Vec::new() },
         step_time: load.pace.warmup + load.pace.duration,
         publishers: load.pace.publishers,
-        may_add_publishers: true,
+        publishers_max: PUBLISHERS_MAX,
+        is_saturated: false,
         best: None,
         limit: None,
     };
@@ -93,8 +95,10 @@ struct Capacity<'a> {
     /// How long the latest short run took, including its setup.
     step_time: Duration,
     publishers: u32,
-    /// Cleared once more publishers have failed to help.
-    may_add_publishers: bool,
+    /// Lowered if a step with added publishers ends early, as it does at a connection limit.
+    publishers_max: u32,
+    /// Set once more publishers have not raised the rate. They will not help at a lower rate either.
+    is_saturated: bool,
     /// The latest run that passed.
     best: Option<(Trial, Report)>,
     /// The lowest load that failed, what limited it, and the evidence.
@@ -121,7 +125,7 @@ impl Capacity<'_> {
         let publishers = self.possible_publishers(trial, self.publishers);
         let Some((step, first)) = self.run_step(trial, publishers)? else { return Ok(None) };
         // Proxies, and the relay itself, handle a connection's requests one at a time.
-        let factor = first.publishers_factor().filter(|_| self.may_add_publishers);
+        let factor = first.publishers_factor().filter(|_| !self.is_saturated);
         let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
         let more = self.possible_publishers(trial, wanted);
         // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
@@ -133,8 +137,14 @@ impl Capacity<'_> {
         let Some((step, second)) = self.run_step(trial, more)? else { return Ok(None) };
         if more > publishers {
             let rate = |report: &Report| report.value("events_per_s").unwrap_or(0.0);
-            self.may_add_publishers = step.miss.is_none() || rate(&second) > rate(&first) * USEFUL_GAIN;
-            self.publishers = if self.may_add_publishers { more } else { publishers };
+            if second.incomplete.is_some() {
+                self.publishers_max = publishers.midpoint(more);
+            } else if step.miss.is_none() || rate(&second) > rate(&first) * USEFUL_GAIN {
+                self.publishers = more;
+            } else {
+                // With fewer consumers the server is faster, and the publishers can become the limit.
+                self.is_saturated = self.load.pace.rate.is_none();
+            }
         }
         Ok(Some((step, second)))
     }
@@ -179,7 +189,7 @@ impl Capacity<'_> {
             Filter::All => u32::MAX,
             Filter::Sessions(count) => count.saturating_mul(self.consumer_count(trial)),
         };
-        wanted.min(PUBLISHERS_MAX).min(self.load.sessions.unwrap_or(followed)).max(self.load.pace.publishers)
+        wanted.min(self.publishers_max).min(self.load.sessions.unwrap_or(followed)).max(self.load.pace.publishers)
     }
 
     fn consumer_count(&self, trial: Trial) -> u32 {
