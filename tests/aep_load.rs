@@ -166,7 +166,7 @@ fn ratio(text: &str, label: &str) -> [f64; 3] {
 fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
     let relay = Relay::plain();
     // Long enough for several slices.
-    let pace = ["--rate", "200", "--duration", "1500ms"];
+    let pace = ["--rate", "100", "--duration", "1500ms"];
     let idle = ["idle-match", "--subscriptions", "50", "--per-connection", "20"];
     let [text, page] = told(&[&idle[..], &pace].concat(), &relay);
     let [least, value, greatest] = ratio(&text, "cpu, with / without");

@@ -98,14 +98,15 @@ fn the_time_limit_ends_a_search_early_and_must_allow_a_confirmation() {
 #[test]
 fn a_search_tries_fewer_publishers_after_a_connection_limit_has_refused_them() {
     let relay = Relay::start(|options| {
-        options.env("AEP_MAX_CONNECTIONS", 12);
+        options.env("AEP_MAX_CONNECTIONS", 40);
     });
-    // One publisher reaches 10 events per second, so the first repeat asks for 16 publishers.
+    // One publisher reaches 10 events per second, so the first repeat asks for 48 publishers.
     let shape = Shape { delay: Duration::from_millis(50), is_serial: true, ..Shape::default() };
-    let search = "capacity --consumers 2 --rate 40 --p99 1s --duration 1s --warmup 0s";
+    let search = "capacity --consumers 2 --rate 120 --p99 1s --duration 1s --warmup 0s";
     let mut child = start(&mut command(search, shaping::start(relay.address(), shape)));
-    let mut steps = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let steps = [steps.find(|step| step.contains("503")), steps.find(|step| step.contains("passed"))];
+    let mut steps = String::new();
+    let mut stderr = BufReader::new(child.stderr.take().unwrap());
+    while !steps.contains("passed with") && stderr.read_line(&mut steps).unwrap() > 0 {}
     child.kill().and_then(|()| child.wait()).unwrap();
-    assert!(steps.iter().all(Option::is_some), "{steps:?}");
+    assert!(steps.contains("503") && steps.contains("passed with"), "{steps}");
 }

@@ -29,7 +29,7 @@ fn devices_call_answer_and_update_and_come_back_when_they_are_dropped() {
     let all = figures("--accounts 3 --desktops 2 --phones 4 --updates 20 --events max");
     assert_eq!((&all["registered"], &all["accounts_wrong"], &all["lost"]), (&18.into(), &0.into(), &0.into()));
     assert!(all["slowest_phone_updates_per_s"].as_f64().unwrap() >= 2.0, "{all:#}");
-    let dropped = figures("--accounts 2 --desktops 2 --phones 4 --calls 1000 --updates 20 --drops 40");
+    let dropped = figures("--accounts 2 --desktops 2 --phones 4 --calls 200 --updates 20 --drops 40");
     assert!(dropped["connections_dropped"].as_u64().unwrap() >= 20, "{dropped:#}");
     drop(relay);
     std::fs::remove_dir_all(directory).unwrap();

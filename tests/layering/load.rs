@@ -4,10 +4,14 @@ use crate::sources::{Source, load_sources, report};
 
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["decode", "failure", "interrupt", "process", "progress", "transport"],
-    &["event", "sources"],
+    &["decode", "failure", "interrupt", "process", "progress", "transport", "units", "url"],
+    &["event", "output", "sources"],
     &["arguments", "check", "shared"],
-    &["span", "target"],
+    &["target"],
+    &["network"],
+    &["schedule"],
+    &["span"],
+    &["latencies"],
     &["publishers"],
     &["consumers"],
     &["report"],
