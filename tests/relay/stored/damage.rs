@@ -83,11 +83,13 @@ fn an_emptied_database_gets_a_warning_or_is_refused() {
     fs::write(&file, "").unwrap();
     let mut relay = start(&directory, 2, &[]);
     wait_until("the warning is logged", || relay.stderr().contains("history.db is empty"));
+    wait_until("the relay has emptied its log, as after every start", || fs::metadata(&log).unwrap().len() == 0);
     assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&["unknown-cursor"], &[]));
     relay.publish(&six_sessions(0..2));
     relay.kill();
     // SQLite would delete the log, which holds the newest events.
     let logged = fs::read(&log).unwrap();
+    assert!(!logged.is_empty());
     fs::write(&file, "").unwrap();
     let output = command(&["--history", "--port", "0"], &directory).output().unwrap();
     assert!(String::from_utf8(output.stderr).unwrap().contains("is damaged") && output.status.code() == Some(1));
