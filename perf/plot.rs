@@ -21,6 +21,13 @@ pub(crate) struct Point {
     pub(crate) is_hollow: bool,
 }
 
+/// Starts a chart with room for its axis labels.
+pub(crate) fn chart_on<'a, 'b>(area: &'a DrawingArea<SVGBackend<'b>, Shift>) -> ChartBuilder<'a, 'a, SVGBackend<'b>> {
+    let mut builder = ChartBuilder::on(area);
+    builder.margin(8).margin_right(18).x_label_area_size(44).y_label_area_size(66);
+    builder
+}
+
 /// Draws one line for each colour on logarithmic axes, and a horizontal line at `limit` microseconds.
 pub(crate) fn latency_by_load(
     area: &DrawingArea<SVGBackend<'_>, Shift>,
@@ -36,15 +43,10 @@ pub(crate) fn latency_by_load(
     let (left, right) = range(points().map(|point| point.load).collect());
     let (low, high) = range(points().map(|point| point.micros).chain(limit).collect());
     let ((bold_loads, light_loads), (bold_times, light_times)) = (decades(left, right), decades(low, high));
-    let mut chart = ChartBuilder::on(area)
-        .margin(8)
-        .margin_right(18)
-        .x_label_area_size(44)
-        .y_label_area_size(66)
-        .build_cartesian_2d(
-            (left..right).log_scale().with_key_points(bold_loads).with_light_points(light_loads),
-            (low..high).log_scale().with_key_points(bold_times).with_light_points(light_times),
-        )?;
+    let mut chart = chart_on(area).build_cartesian_2d(
+        (left..right).log_scale().with_key_points(bold_loads).with_light_points(light_loads),
+        (low..high).log_scale().with_key_points(bold_times).with_light_points(light_times),
+    )?;
     mesh(&mut chart, load_name, "", &|load| scaled(*load, ["", "k", "M"]), &|micros| round_time(*micros))?;
     if let Some(limit) = limit {
         let style = FONT.into_font().color(&TEXT).pos(Pos::new(HPos::Left, VPos::Bottom));

@@ -33,8 +33,9 @@ mod targets;
 mod trace;
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use serde_json::Value;
@@ -48,6 +49,10 @@ fn aep_load(arguments: &[&str], address: SocketAddr, kind: &str) -> Command {
     if !arguments.contains(&"--patience") {
         // A busy machine is no fault of the server.
         command.args(["--patience", "20s"]);
+    }
+    if arguments.contains(&"--events") && !arguments.contains(&"--duration") {
+        // The default duration would end a slow run before it has sent all its events.
+        command.args(["--duration", "2m"]);
     }
     command.env_remove("AEP_TOKEN");
     command
@@ -166,7 +171,7 @@ fn ratio(text: &str, label: &str) -> [f64; 3] {
 fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
     let relay = Relay::plain();
     // Long enough for several slices.
-    let pace = ["--rate", "100", "--duration", "1500ms"];
+    let pace = ["--rate", "100", "--events", "150", "--duration", "2m", "--patience", "20s"];
     let idle = ["idle-match", "--subscriptions", "50", "--per-connection", "20"];
     let [text, page] = told(&[&idle[..], &pace].concat(), &relay);
     let [least, value, greatest] = ratio(&text, "cpu, with / without");
@@ -199,7 +204,7 @@ fn the_report_is_one_page() {
 
 #[test]
 fn a_page_that_cannot_be_written_is_found_out_before_the_run() {
-    let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let gone = free_address();
     let (status, _, stderr) = run(&mut aep_load(&["fanout", "--report", "/nonexist/x.html"], gone, "aep"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("/nonexist/x.html"), "{stderr}");
@@ -239,6 +244,8 @@ fn assert_incomplete(child: Child, why: &str) {
     let figures = &report["figures"];
     assert!(figures["delivered"].as_u64().unwrap() > 0 && figures["latency_p99_us"].is_number(), "{figures:#}");
     assert!(report["sound"].is_null() && figures["lost"].is_null(), "{report:#}");
+    let has_died = why != "interrupted";
+    assert!(!(has_died && report["notes"].to_string().contains("more --publishers")), "{report:#}");
 }
 
 #[test]
@@ -257,15 +264,49 @@ fn a_run_whose_server_ends_tells_what_was_measured() {
     let mut relay = Relay::plain();
     let child = under_way(&LONG, &relay);
     relay.kill();
-    assert_incomplete(child, "publisher's connection");
+    assert_incomplete(child, "a connection used for publishing");
+}
+
+/// Starts a server that accepts one event, and then stops listening and closes its connections.
+fn dying_server() -> SocketAddr {
+    let address = free_address();
+    let listener = TcpListener::bind(address).unwrap();
+    let open = Arc::new(Mutex::new(Vec::<TcpStream>::new()));
+    thread::spawn(move || {
+        for stream in listener.incoming().map_while(Result::ok) {
+            open.lock().unwrap().push(stream.try_clone().unwrap());
+            let (open, listener) = (Arc::clone(&open), listener.try_clone().unwrap());
+            // The first two connections are the health check and a consumer. That consumer never sees the end, like
+            // one that has stopped reading.
+            let die = move || {
+                socket2::SockRef::from(&listener).shutdown(Shutdown::Both).unwrap();
+                open.lock().unwrap().iter().skip(2).for_each(|one| _ = one.shutdown(Shutdown::Both));
+            };
+            thread::spawn(move || forget(stream, die));
+        }
+    });
+    address
+}
+
+#[test]
+fn a_run_is_incomplete_if_its_server_dies_between_a_response_and_the_deliveries() {
+    // The server dies while the window holds the next event back, or after the last event.
+    for (pace, why) in [("--window 1", "a connection used for publishing"), ("--events 1 --patience 5s", "listening")] {
+        let arguments: Vec<_> = "fanout --consumers 2 --warmup 0s".split(' ').chain(pace.split(' ')).collect();
+        let (status, report, stderr) = run(&mut aep_load(&arguments, dying_server(), "bare"));
+        assert_eq!((status, &report["sound"]), (Some(2), &Value::Null), "{stderr}{report:#}");
+        assert!(report["incomplete"].to_string().contains(why), "{stderr}{report:#}");
+    }
 }
 
 #[test]
 fn a_server_that_ends_while_connections_are_held_is_no_faulty_one() {
-    let mut relay = Relay::plain();
+    let mut relay = Relay::start(|options| _ = options.env("AEP_CORES", 1));
     let mut command = aep_load(&["connect", "--consumers", "5", "--hold", "10m"], relay.address(), "aep");
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_until("all are subscribed", || relay.count("subscribers") == 5);
+    // The count rises before the confirmations are written. The only core writes them before it serves a later request.
+    relay.health();
     relay.kill();
     let (status, report, stderr) = outcome(child.wait_with_output().unwrap());
     assert_eq!((status, &report["sound"]), (Some(2), &Value::Null), "{stderr}{report:#}");
@@ -317,7 +358,7 @@ fn slow_says_whether_anybody_was_too_slow() {
 
 #[test]
 fn a_server_that_is_absent_or_refuses_is_said_so() {
-    let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let gone = free_address();
     let (status, _, stderr) = run(&mut aep_load(&["fanout"], gone, "aep"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("nothing is listening on"), "{stderr}");
@@ -362,7 +403,7 @@ fn the_bare_loop_delivers_broadcasts_and_single_sessions_over_every_transport() 
 #[test]
 fn a_server_that_loses_events_is_faulty() {
     let server = forgetful_server();
-    let arguments = ["fanout", "--consumers", "2", "--events", "5", "--patience", "100ms"];
+    let arguments = ["fanout", "--consumers", "2", "--events", "5", "--patience", "1s"];
     let (status, report, stderr) = run(&mut aep_load(&arguments, server, "bare"));
     assert_eq!(status, Some(1), "{stderr}{report:#}");
     assert_eq!((&report["sound"], &report["figures"]["lost"]), (&false.into(), &10.into()));
@@ -371,16 +412,17 @@ fn a_server_that_loses_events_is_faulty() {
 /// What the generator says of one consumer's ten events that came through a proxy with this fault.
 fn through(fault: Fault, binding: &str, relay: &Relay) -> (Option<i32>, Value, String) {
     let arguments = ["fanout", "--consumers", "1", "--binding", binding, "--events", "10", "--batch", "10"];
-    // What is lost is waited for as long as this.
-    let patience = if is_honest(fault) { "20s" } else { "1s" };
+    // The generator waits for missing events until this timeout, which also applies to the relay's responses.
+    let patience = if accounts_for_every_event(fault) { "20s" } else { "1s" };
     let arguments = [&arguments[..], &["--patience", patience]].concat();
     run(&mut aep_load(&arguments, proxy::start(relay.address(), fault), "aep"))
 }
 
-fn is_honest(fault: Fault) -> bool {
+/// Returns whether every event either arrives intact or is reported as dropped.
+fn accounts_for_every_event(fault: Fault) -> bool {
     match fault {
-        Fault::None => true,
-        Fault::LeftOut { lost, said } => lost as u64 == said,
+        Fault::None | Fault::Doubled | Fault::Late => true,
+        Fault::LeftOut { lost, said } => lost as u64 <= said,
         _ => false,
     }
 }
@@ -471,13 +513,13 @@ fn forgetful_server() -> SocketAddr {
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
         for stream in listener.incoming() {
-            thread::spawn(move || forget(stream.unwrap()));
+            thread::spawn(move || forget(stream.unwrap(), || {}));
         }
     });
     address
 }
 
-fn forget(mut stream: TcpStream) {
+fn forget(mut stream: TcpStream, after_event: impl Fn()) {
     let mut input = BufReader::new(stream.try_clone().unwrap());
     loop {
         let mut lines = Vec::new();
@@ -500,8 +542,11 @@ fn forget(mut stream: TcpStream) {
         };
         let answer = if lines[0].starts_with("GET /healthz") { answer.replace("202", "200") } else { answer.into() };
         stream.write_all(answer.as_bytes()).unwrap();
+        if length > Some(0) {
+            after_event();
+        }
         if lines[0].starts_with("GET /healthz") {
-            return;
+            return stream.shutdown(Shutdown::Write).unwrap();
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -214,15 +215,13 @@ impl<'a> Rig<'a> {
 
     /// Publishes without measuring, and waits for delivery.
     pub(crate) fn prepare(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> Result<(), Failure> {
-        let (_, ended) = self.run_phase(publishers, pace, doing, self.idle_network(pace));
+        let (_, ended) = self.run_phase(publishers, pace, doing, false);
         ended.map_or(Ok(()), Err)
     }
 
     /// Measures a publishing phase, until everything is delivered or progress stops.
     pub(crate) fn publish(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> Result<Span, Failure> {
-        let network = self.idle_network(pace);
-        self.shared.measured_from.store(self.shared.now(), Ordering::SeqCst);
-        let (span, ended) = self.run_phase(publishers, pace, doing, network);
+        let (span, ended) = self.run_phase(publishers, pace, doing, true);
         self.defer_failure(!publishers.stats.response_times.seconds().is_empty(), ended)?;
         Ok(span)
     }
@@ -238,8 +237,9 @@ impl<'a> Rig<'a> {
         publishers: &mut Publishers,
         pace: &Pace,
         doing: &str,
-        network: Option<IdleNetwork>,
+        is_measured: bool,
     ) -> (Span, Option<Failure>) {
+        let network = self.idle_network(pace);
         let before = self.snapshot();
         let mut timeline = self.timeline(&before);
         let published = || {
@@ -255,7 +255,12 @@ impl<'a> Rig<'a> {
         let (published, publisher_time, congestion) = std::thread::scope(|scope| {
             let watcher = network.map(|idle| scope.spawn(move || Congestion::watch(target, idle, shared, is_done)));
             let publishing = scope.spawn(|| {
-                let published = publishers.publish(pace, round_trip);
+                // Publishers and consumers must count seconds from the same instant.
+                let start = shared.now();
+                if is_measured {
+                    shared.measured_from.store(start, Ordering::SeqCst);
+                }
+                let published = publishers.publish(pace, start, round_trip);
                 failed.store(published.is_err(), Ordering::SeqCst);
                 (published, process::this_thread())
             });
@@ -279,6 +284,7 @@ impl<'a> Rig<'a> {
         // A consumer's failure also stops publishing, so it takes precedence.
         let ended = self.shared.take_failure().or(published.err());
         let ended = ended.or_else(|| self.shared.is_publishing_stopped().then_some(Failure::Interrupted));
+        let ended = ended.or_else(|| self.server_gone());
         if ended.is_some() {
             self.shared.stop_publishing();
         }
@@ -290,7 +296,11 @@ impl<'a> Rig<'a> {
             not_sent: publishers.stats.not_sent,
             is_stalled: ended.is_some() || span.excused > 0 || !self.shared.is_settled(),
             is_interrupted: ended.as_ref().is_some_and(|end| !end.is_overload() && !matches!(end, Failure::Stuck(_))),
-            generator_limit: publishers.stats.shortage(round_trip),
+            // More publishers do not help against a server that has hung or died.
+            generator_limit: publishers
+                .stats
+                .shortage(round_trip)
+                .filter(|_| !matches!(ended, Some(Failure::Stuck(_)))),
             reconnects: publishers.stats.reconnects,
             send_delay: p99(&publishers.stats.send_delay),
             runnable: span.runnable,
@@ -369,6 +379,19 @@ impl<'a> Rig<'a> {
 
     pub(crate) fn expected(&self, seen: &ConsumerStats) -> u64 {
         self.shared.due.load(Ordering::SeqCst).max(seen.tally.delivered)
+    }
+
+    /// Returns a failure if deliveries are missing, consumers were disconnected, and no server listens any more.
+    fn server_gone(&self) -> Option<Failure> {
+        let is_refused = |server: &Target| match server.connect() {
+            Err(Failure::Unreachable(_, error)) => {
+                matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound)
+            }
+            _ => false,
+        };
+        let is_cut_off = !self.shared.is_settled() && self.shared.ended.load(Ordering::SeqCst) > 0;
+        let is_gone = is_cut_off && self.target.servers().all(is_refused);
+        is_gone.then(|| Failure::Stuck("the server stopped listening before it had delivered every event".into()))
     }
 
     /// Returns a failure if the server has ended every consumer's connection.

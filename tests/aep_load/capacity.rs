@@ -71,7 +71,8 @@ fn a_server_that_duplicates_events_fails_the_search() {
 
 #[test]
 fn a_server_that_dies_ends_the_search_with_the_load_that_it_had() {
-    let mut relay = Relay::plain();
+    // No other test's server may take the port after the kill.
+    let mut relay = Relay::start(|options| _ = options.env("AEP_PORT", support::port::free_port()));
     let mut child =
         start(&mut command("capacity --consumers 2 --p99 10s --duration 1s --patience 2s", relay.address()));
     let mut first_step = String::new();
@@ -102,11 +103,33 @@ fn a_search_tries_fewer_publishers_after_a_connection_limit_has_refused_them() {
     });
     // One publisher reaches 10 events per second, so the first repeat asks for 48 publishers.
     let shape = Shape { delay: Duration::from_millis(50), is_serial: true, ..Shape::default() };
-    let search = "capacity --consumers 2 --rate 120 --p99 1s --duration 1s --warmup 0s";
+    let search = "capacity --consumers 2 --rate 120 --p99 10s --duration 1s --warmup 0s";
     let mut child = start(&mut command(search, shaping::start(relay.address(), shape)));
     let mut steps = String::new();
     let mut stderr = BufReader::new(child.stderr.take().unwrap());
     while !steps.contains("passed with") && stderr.read_line(&mut steps).unwrap() > 0 {}
     child.kill().and_then(|()| child.wait()).unwrap();
     assert!(steps.contains("503") && steps.contains("passed with"), "{steps}");
+    assert!(steps.lines().all(|step| step.contains(" 2 consumers")), "the refusal counted against the load: {steps}");
+}
+
+#[test]
+fn a_step_that_a_restart_of_the_server_ends_is_repeated() {
+    let port = support::port::free_port();
+    let start_relay = || {
+        Relay::start(|options| {
+            options.env("AEP_PORT", port);
+        })
+    };
+    let mut relay = start_relay();
+    let mut child = start(&mut command("capacity --consumers 2 --p99 10s --duration 1s --warmup 0s", relay.address()));
+    let mut steps = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    steps.next().unwrap();
+    relay.kill();
+    let failed = steps.find(|step| step.contains("failed")).unwrap();
+    let _restarted = start_relay();
+    let next = steps.next().unwrap();
+    child.kill().and_then(|()| child.wait()).unwrap();
+    let load = |step: &str| step.split_once("events/s").unwrap().0.to_owned();
+    assert!(next.contains("passed") && load(&next) == load(&failed), "{failed}\n{next}");
 }

@@ -3,7 +3,7 @@
 //! It takes the stream apart into messages, each framed by itself, and puts it together again, so that a fault can be
 //! exactly one bit of one message, or one message. All else passes as it is.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 
@@ -80,8 +80,14 @@ fn pass(mut client: TcpStream, relay: SocketAddr, fault: Fault) -> std::io::Resu
         return client.shutdown(Shutdown::Write);
     };
     client.write_all(&head(&mut answers)?)?;
+    let mut client = BufWriter::new(client);
     let mut events: Vec<Vec<u8>> = Vec::new();
     loop {
+        // Messages that arrived together are sent together. After a duplicate or an overstated `dropped` notice, the
+        // generator may have all the events that it expects, and then waits only briefly for more.
+        if answers.buffer().is_empty() {
+            client.flush()?;
+        }
         for message in binding.read(&mut answers)? {
             let is_event = contains(&message, b"{\"aep") && contains(&message, b"\"mark\":");
             if !is_event && !contains(&message, b"\"result\":") {

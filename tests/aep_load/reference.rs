@@ -1,7 +1,7 @@
 //! Runs the load generator against the real reference relay, which `tests/reference/install` downloads.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -21,7 +21,7 @@ impl Reference {
             return None;
         }
         // The reference does not report which port it bound, so it cannot be given port 0.
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = crate::support::free_address();
         let mut node = Command::new("node");
         node.arg(directory.join("server.cjs")).env_remove("AEP_TOKEN").stdout(Stdio::piped());
         node.env("AEP_HOST", "127.0.0.1").env("AEP_PORT", address.port().to_string());

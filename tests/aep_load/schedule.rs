@@ -105,7 +105,7 @@ fn a_distant_relay_gets_the_whole_rate_and_the_network_explains_its_latency() {
     // With one request in flight, a publisher would send 5 events per second.
     let distant = shaping::start(relay.address(), Shape { delay: Duration::from_millis(100), ..Shape::default() });
     for (publish, p99, expected) in [("http", "5s", 0), ("ws", "5s", 0), ("http", "150ms", 3)] {
-        let scenario = format!("fanout --consumers 2 --rate 100 --duration 2s --publish {publish} --p99 {p99}");
+        let scenario = format!("fanout --consumers 2 --rate 100 --events 200 --publish {publish} --p99 {p99}");
         let (status, report, stderr) = run(&mut command(&scenario, distant));
         assert_eq!((status, figure(&report, "published")), (Some(expected), 200.0), "{stderr}{report:#}");
         assert!(figure(&report, "round_trip_us") >= 200e3 && figure(&report, "latency_p50_us") >= 200e3);
@@ -131,7 +131,8 @@ fn one_publisher_behind_a_serial_proxy_is_the_limit_and_capacity_adds_more() {
 
 #[test]
 fn events_that_a_relay_never_answers_count_with_their_age() {
-    let relay = Relay::plain();
+    // With more cores, the relay could freeze between one core's response and another's deliveries.
+    let relay = Relay::start(|options| _ = options.env("AEP_CORES", 1));
     let child = start(&mut command("fanout --consumers 5 --rate 10 --duration 1m --patience 3s", relay.address()));
     wait_until("events are published", || relay.metric("events_in", "") >= 3);
     relay.signal("STOP");
@@ -152,7 +153,7 @@ fn requests_that_a_closing_proxy_has_not_answered_are_sent_again() {
     }
     let proxy = shaping::start(relay.address(), Shape { posts_max: Some(0), ..shape });
     let (status, _, stderr) = run(&mut command("ingest --events 1", proxy));
-    assert!(status == Some(2) && stderr.contains("ended a publisher's connection"), "{stderr}");
+    assert!(status == Some(2) && stderr.contains("ended a connection used for publishing"), "{stderr}");
 }
 
 #[test]

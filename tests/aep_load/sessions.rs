@@ -1,6 +1,7 @@
 //! The scenario `sessions`: what a relay is found to do with tracked events, and what a stream that is tampered with shows.
 
 use std::path::PathBuf;
+use std::thread;
 
 use serde_json::{Value, json};
 
@@ -62,8 +63,7 @@ fn sessions_get_what_they_subscribe_to_and_settle_what_is_tracked() {
 
 #[test]
 fn every_fault_of_a_session_s_stream_is_found() {
-    let server = Server::start("faults");
-    for (fault, what) in [
+    let cases = [
         (Fault::None, None),
         (Fault::Doubled, Some("damaged")),
         (Fault::Late, Some("damaged")),
@@ -73,14 +73,21 @@ fn every_fault_of_a_session_s_stream_is_found() {
         (Fault::Bit("\"delivery\":{\"mode\":\"", 0), Some("damaged")),
         (Fault::Bit("\"sequence\":", 0), Some("damaged")),
         (Fault::LastBit(3), Some("damaged")),
-    ] {
-        let patience = if what.is_some() { "500ms" } else { "20s" };
-        let arguments = ["sessions", "--events", "10", "--batch", "10", "--patience", patience];
-        let address = proxy::start(server.relay.address(), fault);
-        let (status, report, stderr) = run(&mut aep_load(&arguments, address, "aep"));
-        assert_eq!(status, Some(i32::from(what.is_some())), "{fault:?}: {stderr}{report:#}");
-        assert!(report["faults"].to_string().contains(what.unwrap_or_default()), "{fault:?}: {report:#}");
-    }
+    ];
+    thread::scope(|scope| {
+        for (fault, what) in cases {
+            // Most faults make the generator wait for twice its patience, so the runs overlap.
+            scope.spawn(move || {
+                let server = Server::start("faults");
+                let address = proxy::start(server.relay.address(), fault);
+                let patience = if what.is_some() { "4s" } else { "20s" };
+                let arguments = ["sessions", "--events", "10", "--batch", "10", "--patience", patience];
+                let (status, report, stderr) = run(&mut aep_load(&arguments, address, "aep"));
+                assert_eq!(status, Some(i32::from(what.is_some())), "{fault:?}: {stderr}{report:#}");
+                assert!(report["faults"].to_string().contains(what.unwrap_or_default()), "{fault:?}: {report:#}");
+            });
+        }
+    });
 }
 
 #[test]

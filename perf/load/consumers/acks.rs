@@ -20,7 +20,7 @@ use crate::load::event::session::{EventKey, SessionWorkload};
 use crate::load::event::{EventVerifier, Received};
 use crate::load::failure::Failure;
 use crate::load::latencies::record;
-use crate::load::publishers::connection::{Batch, Connection, ConnectionError};
+use crate::load::publishers::connection::{Batch, Connection};
 use crate::load::shared::Shared;
 use crate::load::target::Target;
 
@@ -138,7 +138,10 @@ impl Acknowledger {
             return Ok(());
         };
         let on_answer = &mut |batch: Batch| record(response_times, now.saturating_sub(batch.due));
-        connection.http.on_ready(closed, registry, on_answer).map_err(|error| failure(&self.target, error))?;
+        connection
+            .http
+            .on_ready(closed, registry, on_answer)
+            .map_err(|error| error.into_failure(&self.target, "acknowledging"))?;
         if connection.http.in_flight() == 0 {
             let before = check.unsettled();
             connection.posted.drain(..).for_each(|name| check.on_acknowledged(name, now));
@@ -159,7 +162,7 @@ impl Acknowledger {
             server.push_session_post(out, &connection.session, acks.iter().map(|ack| &ack[..]));
             1
         });
-        sent.map_err(|error| failure(&self.target, error))
+        sent.map_err(|error| error.into_failure(&self.target, "acknowledging"))
     }
 
     /// Adds the outcomes to `seen`. An unsettled delivery is an error unless the run was interrupted.
@@ -170,15 +173,6 @@ impl Acknowledger {
                 seen.tally.damaged += check.unsettled();
                 self.shared.record_problem("some tracked deliveries were neither acknowledged nor dead-lettered");
             }
-        }
-    }
-}
-
-fn failure(target: &Target, error: ConnectionError) -> Failure {
-    match error {
-        ConnectionError::Refused(status, answer) => target.refused("acknowledging", status, answer),
-        ConnectionError::Ended(why) => {
-            Failure::Stuck(format!("the server ended a connection used for acknowledgements: {why}"))
         }
     }
 }

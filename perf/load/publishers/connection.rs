@@ -69,6 +69,16 @@ pub(crate) enum ConnectionError {
     Ended(String),
 }
 
+impl ConnectionError {
+    /// Converts the error of a connection that is used for `activity`, such as "publishing".
+    pub(crate) fn into_failure(self, target: &Target, activity: &'static str) -> Failure {
+        match self {
+            Self::Refused(status, answer) => target.refused(activity, status, answer),
+            Self::Ended(why) => Failure::Stuck(format!("the server ended a connection used for {activity}: {why}")),
+        }
+    }
+}
+
 impl Connection {
     /// Takes over a non-blocking socket, which may still be connecting.
     pub(crate) fn new(
@@ -110,6 +120,11 @@ impl Connection {
 
     pub(crate) fn is_established(&self) -> bool {
         self.is_established
+    }
+
+    /// Returns whether the server has closed this HTTP connection. The next batch opens it again.
+    pub(super) fn is_closed(&self) -> bool {
+        self.stream.is_none()
     }
 
     /// Returns the number of unanswered batches.

@@ -28,7 +28,7 @@ use super::latencies::record;
 use super::shared::Shared;
 use super::target::{Target, Written};
 
-use connection::{Batch, Connection, ConnectionError};
+use connection::{Batch, Connection};
 pub(crate) use phase::Pace;
 use phase::Phase;
 use publisher::Publisher;
@@ -129,11 +129,11 @@ impl Publishers {
         Ok(())
     }
 
-    /// Publishes at `pace`, and returns when every batch that was sent has been answered.
-    pub(crate) fn publish(&mut self, pace: &Pace, round_trip: Duration) -> Result<(), Failure> {
+    /// Publishes at `pace` from the time `start`, and returns when every batch that was sent has been answered.
+    pub(crate) fn publish(&mut self, pace: &Pace, start: u64, round_trip: Duration) -> Result<(), Failure> {
         self.stats = PublisherStats::new();
         self.queue.clear();
-        let mut phase = Phase::new(pace, &self.shared, self.publishers.len(), round_trip);
+        let mut phase = Phase::new(pace, start, &self.shared, self.publishers.len(), round_trip);
         for index in 0..self.publishers.len() {
             let publisher = &mut self.publishers[index];
             let sessions = self.shared.session_count();
@@ -225,7 +225,10 @@ impl Publishers {
             if due > now {
                 return Ok(WaitFor::At(due));
             }
-            if !self.shared.is_within_window(phase.ahead) {
+            // Without its consumers, the window may never open. Only sending shows whether the server is gone.
+            let may_be_gone =
+                self.publishers[index].connection.is_closed() && self.shared.ended.load(Ordering::SeqCst) > 0;
+            if !may_be_gone && !self.shared.is_within_window(phase.ahead) {
                 return Ok(WaitFor::Gate);
             }
             self.queue.pop();
@@ -273,7 +276,7 @@ impl Publishers {
         let sent = publisher.connection.send(batch, self.poll.registry(), |server, out| {
             server.push_batch(out, self.publishing, self.shared.run, &self.written)
         });
-        sent.map_err(|error| failure(&self.target, error))
+        sent.map_err(|error| error.into_failure(&self.target, "publishing"))
     }
 
     /// Polls for responses, returning no later than `until`. Queues the publishers that can continue the `phase`.
@@ -304,19 +307,12 @@ impl Publishers {
                     record(&mut self.stats.response_gaps, now - previous);
                 }
             });
-            answered.map_err(|error| failure(&self.target, error))?;
+            answered.map_err(|error| error.into_failure(&self.target, "publishing"))?;
             busy_since.take_if(|_| connection.in_flight() == 0);
             if phase.is_some_and(|phase| self.enqueue(index, phase, now)) {
                 self.publishers[index].unblocked_at = now;
             }
         }
         Ok(())
-    }
-}
-
-fn failure(target: &Target, error: ConnectionError) -> Failure {
-    match error {
-        ConnectionError::Refused(status, answer) => target.refused("publishing", status, answer),
-        ConnectionError::Ended(why) => Failure::Stuck(format!("the server ended a publisher's connection: {why}")),
     }
 }

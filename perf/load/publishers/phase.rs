@@ -79,8 +79,7 @@ pub(super) struct Phase {
 }
 
 impl Phase {
-    pub(super) fn new(pace: &Pace, shared: &Shared, publishers: usize, round_trip: Duration) -> Self {
-        let start = shared.now();
+    pub(super) fn new(pace: &Pace, start: u64, shared: &Shared, publishers: usize, round_trip: Duration) -> Self {
         let end = start.saturating_add(u64::try_from(pace.duration.as_nanos()).unwrap_or(u64::MAX));
         let batch = u64::from(pace.batch);
         let ahead = |window: u64| (window.saturating_sub(batch) as f64 * shared.mean_followers()).round() as u64;
@@ -158,7 +157,7 @@ mod tests {
         shared.on_follower(0, false);
         shared.on_follower(0, false);
         let pace = Pace { window: Some(10), events: 6, ..pace(4, 1000.0, Duration::from_secs(1)) };
-        let mut phase = Phase::new(&pace, &shared, 2, Duration::ZERO);
+        let mut phase = Phase::new(&pace, 7, &shared, 2, Duration::ZERO);
         let due_ms =
             [(0, 0), (1, 0), (0, 1)].map(|(of, sent)| (phase.due(of, sent).unwrap() - phase.start) / 1_000_000);
         assert_eq!(due_ms, [0, 4, 8]);
@@ -169,7 +168,7 @@ mod tests {
     #[test]
     fn a_publisher_may_have_more_than_a_round_trip_of_batches_in_flight() {
         let pace = pace(1, 5000.0, Duration::from_secs(1));
-        assert!(Phase::new(&pace, &Shared::new(1, 1), 1, Duration::from_secs(1)).in_flight_max > 5000);
+        assert!(Phase::new(&pace, 7, &Shared::new(1, 1), 1, Duration::from_secs(1)).in_flight_max > 5000);
     }
 
     proptest! {
@@ -181,7 +180,7 @@ mod tests {
             publishers in 1_usize..8,
         ) {
             let pace = pace(batch, rate.into(), Duration::from_millis(100 * tenths));
-            let phase = Phase::new(&pace, &Shared::new(1, 1), publishers, Duration::ZERO);
+            let phase = Phase::new(&pace, 7, &Shared::new(1, 1), publishers, Duration::ZERO);
             for publisher in 0..publishers {
                 let due = (0..).take_while(|sent| phase.due(publisher, *sent).unwrap() < phase.end).count() as u64;
                 prop_assert_eq!(phase.overdue(publisher, 0), due * u64::from(batch));

@@ -14,7 +14,7 @@ use super::steps::{Step, Steps};
 use crate::load::span::Slice;
 use crate::load::units::time;
 use crate::palette::{BASELINE, FAINT, MAIN, TEXT, titled};
-use crate::plot::{DrawResult, FONT, Point, decades, latency_by_load, mesh, padded_range};
+use crate::plot::{DrawResult, FONT, Point, chart_on, decades, latency_by_load, mesh, padded_range};
 
 /// Samples required above a percentile to plot it. With fewer, the curve would show individual events.
 const TAIL_SAMPLES_MIN: f64 = 5.0;
@@ -65,15 +65,10 @@ pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Chart> 
     let svg = draw(title, |area| {
         let (bold, light) = percentiles(end);
         let (bold_times, light_times) = decades(low, high);
-        let mut chart = ChartBuilder::on(&area)
-            .margin(8)
-            .margin_right(18)
-            .x_label_area_size(44)
-            .y_label_area_size(66)
-            .build_cartesian_2d(
-                (1.0..10_f64.powf(end)).log_scale().with_key_points(bold).with_light_points(light),
-                (low..high).log_scale().with_key_points(bold_times).with_light_points(light_times),
-            )?;
+        let mut chart = chart_on(&area).build_cartesian_2d(
+            (1.0..10_f64.powf(end)).log_scale().with_key_points(bold).with_light_points(light),
+            (low..high).log_scale().with_key_points(bold_times).with_light_points(light_times),
+        )?;
         mesh(&mut chart, "percentile", "", &|rarity| percentile_label(*rarity), &|micros| time(*micros))?;
         let mark =
             |times: &Histogram<u64>, percentile| (10_f64.powf(nines(percentile)), value(times, nines(percentile)));
@@ -119,12 +114,7 @@ pub(super) fn throughput(title: &str, runs: &[Run<Vec<Slice>>]) -> Option<Chart>
     let scales = [(1e6, "million "), (1e3, "thousand ")];
     let (scale, unit) = scales.into_iter().find(|(scale, _)| greatest >= 2.0 * scale).unwrap_or((1.0, ""));
     let svg = draw(title, |area| {
-        let mut chart = ChartBuilder::on(&area)
-            .margin(8)
-            .margin_right(18)
-            .x_label_area_size(44)
-            .y_label_area_size(66)
-            .build_cartesian_2d(0.0..end, 0.0..greatest / scale)?;
+        let mut chart = chart_on(&area).build_cartesian_2d(0.0..end, 0.0..greatest / scale)?;
         mesh(&mut chart, "seconds", &format!("{unit}{what}"), &brief, &brief)?;
         for (place, (_, timeline)) in runs.iter().enumerate() {
             let points = timeline.iter().map(|slice| (slice.at, rate(slice) / scale));
@@ -148,11 +138,7 @@ pub(super) fn latency_by_second(title: &str, seconds: &[Second]) -> Option<Chart
     let (low, high) = padded_range(least, p99.iter().map(|(_, micros)| *micros).fold(0.0, f64::max));
     let svg = draw(title, |area| {
         let (bold, light) = decades(low, high);
-        let mut chart = ChartBuilder::on(&area)
-            .margin(8)
-            .margin_right(18)
-            .x_label_area_size(44)
-            .y_label_area_size(66)
+        let mut chart = chart_on(&area)
             .build_cartesian_2d(0.0..end, (low..high).log_scale().with_key_points(bold).with_light_points(light))?;
         mesh(&mut chart, "seconds", "", &brief, &|micros| time(*micros))?;
         chart.draw_series(LineSeries::new(p50, BASELINE.stroke_width(2)))?;

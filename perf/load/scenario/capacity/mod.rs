@@ -66,6 +66,7 @@ pub(super) fn run(
         publishers: load.pace.publishers,
         publishers_max: PUBLISHERS_MAX,
         is_saturated: false,
+        is_server_gone: false,
         best: None,
         limit: None,
     };
@@ -99,6 +100,8 @@ struct Capacity<'a> {
     publishers_max: u32,
     /// Set once more publishers have not raised the rate. They will not help at a lower rate either.
     is_saturated: bool,
+    /// Set once the server has not answered for `--patience`.
+    is_server_gone: bool,
     /// The latest run that passed.
     best: Option<(Trial, Report)>,
     /// The lowest load that failed, what limited it, and the evidence.
@@ -123,30 +126,45 @@ impl Capacity<'_> {
     /// Runs a load, and runs it again if the first failure may not be the server's. Returns `None` if interrupted.
     fn try_load(&mut self, trial: Trial) -> Result<Option<(Step, Report)>, Failure> {
         let publishers = self.possible_publishers(trial, self.publishers);
-        let Some((step, first)) = self.run_step(trial, publishers)? else { return Ok(None) };
+        let Some((step, first)) = self.run_whole_step(trial, publishers)? else { return Ok(None) };
         // Proxies, and the relay itself, handle a connection's requests one at a time.
         let factor = first.publishers_factor().filter(|_| !self.is_saturated);
         let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
-        let more = self.possible_publishers(trial, wanted);
         // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
         let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
         let may_be_noise = first.verdict() == Verdict::TooSlow && is_median_fast && !trial.confirms;
-        if more == publishers && !may_be_noise {
-            return Ok(Some((step, first)));
-        }
-        let Some((step, second)) = self.run_step(trial, more)? else { return Ok(None) };
-        if more > publishers {
-            let rate = |report: &Report| report.value("events_per_s").unwrap_or(0.0);
-            if second.incomplete.is_some() {
-                self.publishers_max = publishers.midpoint(more);
-            } else if step.miss.is_none() || rate(&second) > rate(&first) * USEFUL_GAIN {
-                self.publishers = more;
-            } else {
-                // With fewer consumers the server is faster, and the publishers can become the limit.
-                self.is_saturated = self.load.pace.rate.is_none();
+        loop {
+            let more = self.possible_publishers(trial, wanted);
+            if self.is_server_gone || (more == publishers && !may_be_noise) {
+                return Ok(Some((step, first)));
             }
+            let Some((repeated, second)) = self.run_whole_step(trial, more)? else { return Ok(None) };
+            if more > publishers {
+                let rate = |report: &Report| report.value("events_per_s").unwrap_or(0.0);
+                if second.incomplete.is_some() && !second.is_corrupt() {
+                    // The server may have refused the added publishers, which says nothing about the load.
+                    self.publishers_max = publishers.midpoint(more);
+                    if self.must_hurry() {
+                        return Ok(Some((step, first)));
+                    }
+                    continue;
+                } else if repeated.miss.is_none() || rate(&second) > rate(&first) * USEFUL_GAIN {
+                    self.publishers = more;
+                } else {
+                    // Only a rate search can conclude this. With fewer consumers, publishers can be the limit again.
+                    self.is_saturated = self.load.pace.rate.is_none();
+                }
+            }
+            return Ok(Some((repeated, second)));
         }
-        Ok(Some((step, second)))
+    }
+
+    /// Runs a step, and repeats it once if it ends early. A limit ends it again, but a restart of the server does not.
+    fn run_whole_step(&mut self, trial: Trial, publishers: u32) -> Result<Option<(Step, Report)>, Failure> {
+        let outcome = self.run_step(trial, publishers)?;
+        let ended_early =
+            outcome.as_ref().is_some_and(|(_, report)| report.incomplete.is_some() && !report.is_corrupt());
+        if ended_early && self.await_recovery() { self.run_step(trial, publishers) } else { Ok(outcome) }
     }
 
     /// Runs and prints one step. Returns `None` if it was interrupted.
@@ -217,17 +235,18 @@ impl Capacity<'_> {
     }
 
     /// Waits for at most `--patience`, and returns whether the server answers again.
-    fn await_recovery(&self) -> bool {
+    fn await_recovery(&mut self) -> bool {
         let Common { target, kind, source, patience, .. } = self.common;
         let (began, target) = (Instant::now(), Target::list(target, *kind, source));
         let answers = |server: &Target| server.preflight().map_or_else(|failure| is_local(&failure), |()| true);
-        loop {
+        while !self.is_server_gone {
             std::thread::sleep(RECOVERY);
-            let is_answering = target.as_ref().is_ok_and(|target| target.servers().all(answers));
-            if is_answering || began.elapsed() > *patience || self.common.is_interrupted() {
-                return is_answering;
+            if target.as_ref().is_ok_and(|target| target.servers().all(answers)) {
+                return true;
             }
+            self.is_server_gone = began.elapsed() > *patience || self.common.is_interrupted();
         }
+        false
     }
 
     /// Returns the report of the best run, with the results of the search.
@@ -284,7 +303,8 @@ impl Capacity<'_> {
     }
 
     fn amount(&self, load: u32) -> String {
-        format!("{} {}", shown(load.into()), self.steps.unit)
+        let unit = if load == 1 && self.load.pace.rate.is_some() { "consumer" } else { self.steps.unit };
+        format!("{} {unit}", shown(load.into()))
     }
 }
 
