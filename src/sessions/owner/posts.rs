@@ -264,9 +264,31 @@ impl SessionOwner {
         events.front().filter(|(_, event)| *may_batch && is_plain(event, origin))?;
         let batch = BatchFanout::plan(&mut self.desk, events, origin);
         *may_batch = batch.is_some();
-        let count = batch.as_ref()?.events();
-        self.fanout = batch?.advance(&mut self.desk, at);
+        let mut batch = batch?;
+        if let Some(of) = origin.session {
+            self.renew_leases(at, of, events, &mut batch);
+        }
+        let count = batch.events();
+        self.fanout = batch.advance(&mut self.desk, at);
         Some(count)
+    }
+
+    /// Renews the leases that a batch's progress events name, and ends the batch at this iteration's work limit.
+    fn renew_leases(
+        &mut self,
+        at: Moment,
+        of: SessionRef,
+        events: &VecDeque<(u32, Arc<SessionEvent>)>,
+        batch: &mut BatchFanout,
+    ) {
+        for (count, (_, event)) in (1..=batch.events()).zip(events) {
+            if event.is_progress() {
+                acks::renew(&mut self.desk, at, of, event);
+            }
+            if self.desk.spent >= DELIVERIES_PER_PART {
+                return batch.truncate(count);
+            }
+        }
     }
 }
 

@@ -85,6 +85,17 @@ impl BatchFanout {
         self.events.len()
     }
 
+    /// Keeps only the first `count` events, which must be at least one. Call it before [`Self::advance`].
+    pub(crate) fn truncate(&mut self, count: usize) {
+        self.events.truncate(count);
+        self.packed = batch::pack(&self.events);
+        let kept = EventBits::MAX >> (EventBits::BITS as usize - count);
+        self.targets.retain_mut(|(_, _, bits)| {
+            *bits &= kept;
+            *bits != 0
+        });
+    }
+
     /// Serves the next sessions. Returns the batch if some are left.
     pub(crate) fn advance(mut self, desk: &mut Desk, at: Moment) -> Option<Self> {
         let (mut bytes, mut events) = (0, Vec::new());
@@ -115,9 +126,10 @@ impl BatchFanout {
     }
 }
 
-/// Returns whether an event only needs delivering: it asks nothing of the relay, does not expire and is not rejected.
+/// Returns whether an event may join a batch: it does not expire, is not rejected, and asks the relay for nothing but
+/// the renewal of a lease.
 pub(crate) fn is_plain(event: &SessionEvent, origin: &Origin) -> bool {
     let is_of_tenant = event.member(EventMember::TenantId).is_none_or(|named| Some(named) == origin.tenant.as_deref());
-    let asks = event.kind() == "event.dead_lettered" || event.is_progress() || event.receipt().is_overflowing();
+    let asks = event.kind() == "event.dead_lettered" || event.receipt().is_overflowing();
     event.is_trackable() && !asks && event.expires_at().is_none() && is_of_tenant
 }
