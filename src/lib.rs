@@ -37,7 +37,7 @@
 //! # Internal modules
 //!
 //! The crate's other public modules are hidden from this documentation. Their released items keep working. To read
-//! them, start with `docs/architecture.md` and run `cargo doc --features internal-docs`.
+//! them, start with `docs/contributing/architecture.md` and run `cargo doc --features internal-docs`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 

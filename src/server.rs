@@ -45,6 +45,7 @@ use crate::base::listen_address::ListenAddress;
 use crate::devices::mail::DeviceMail;
 use crate::engine::service::CoreId;
 use crate::engine::{Bound, Engine, EngineConfig, Outcome, Port};
+use crate::gateway::openapi::DescribedListener;
 use crate::gateway::{Gateway, GatewayConfig, LiveSettings, OneOf, Protocols};
 use crate::ops::auth::Access;
 use crate::ops::config::Config;
@@ -169,7 +170,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
         let sessions = sessions.next().unwrap_or(Leased::Disabled);
         let devices = device_cores.next().unwrap_or(Leased::Disabled);
         let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices));
-        gateway.watched(inquiries.next()).with_auth(&reloader.auth)
+        gateway.watched(inquiries.next()).with_auth(&reloader.auth).with_description(DescribedListener::Main)
     })?;
     let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &shutdown));
     let lease = lease.transpose().inspect_err(|_| engine.handle().stop())?;

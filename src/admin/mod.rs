@@ -1,4 +1,4 @@
-//! The admin listener: health checks, live state, operator actions and the account API (`docs/admin-api.md`).
+//! The admin listener: health checks, live state, operator actions and the account API (`docs/reference/admin-api.md`).
 //!
 //! The admin listener runs [`AdminListener`] on a dedicated event loop with its own port. The relay's clients cannot
 //! use up the admin listener's connections, so it responds even while the relay is overloaded, shutting down or hung.

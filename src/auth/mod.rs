@@ -1,4 +1,4 @@
-//! Verifies scoped tokens and JWTs, and returns each client's identity and permissions (`docs/security.md`).
+//! Verifies scoped tokens and JWTs, and returns each client's identity and permissions (`docs/guide/security.md`).
 //!
 //! An [`AccessPolicy`] is an immutable snapshot of the named tokens, JWT keys and revocations. The [`Authority`]
 //! replaces the policy after a configuration reload, or after fetching new JWT keys. An event loop checks named tokens

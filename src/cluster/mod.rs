@@ -1,4 +1,4 @@
-//! Runs several relays as one, on a NATS JetStream stream (`docs/cluster.md`).
+//! Runs several relays as one, on a NATS JetStream stream (`docs/guide/cluster.md`).
 //!
 //! The NATS stream alone decides the order of events. Each relay appends records to the stream, and processes all
 //! records, including its own, in stream order. A write is complete when the relay has read its own record back (the

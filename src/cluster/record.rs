@@ -1,4 +1,4 @@
-//! The format of records in the stream. `docs/cluster.md` has an example.
+//! The format of records in the stream. `docs/contributing/architecture.md` has an example.
 //!
 //! The first line is `aep-cluster VERSION INSTANCE NUMBER FLOOR`, with optional [`RecordLink`]s. Each further line
 //! is an event, byte for byte, or `!` and a [`ClusterNote`] as JSON. A note may be followed by a tab and an attachment:

@@ -2,9 +2,7 @@
 
 use std::process::ExitCode;
 
-use uuid::Uuid;
-
-use super::client::start_demo_agents;
+use super::client::{new_token, start_demo_agents};
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::relay_url::RelayUrl;
@@ -12,8 +10,7 @@ use crate::server;
 
 /// Serves until a signal arrives. `config` has the default host, because the command reads no setting for it.
 pub(super) fn run(mut config: Config) -> ExitCode {
-    // 122 random bits from the operating system, in characters that need no escaping in a URL.
-    let secret = Uuid::new_v4().simple().to_string();
+    let secret = new_token();
     let token = Token::parse(secret.as_bytes()).expect("32 hex digits are a valid token");
     config.token = Some(token.clone());
     server::run_with_log(config, |address| {

@@ -56,6 +56,10 @@ pub fn report(stop: Stop) -> ExitCode {
 fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     match *command {
         #[cfg(feature = "client")]
+        Subcommand::Setup(ref command) => client::setup::run(command, config),
+        #[cfg(feature = "client")]
+        Subcommand::Doctor => client::setup::doctor::run(),
+        #[cfg(feature = "client")]
         Subcommand::Hook(ref command) => client::hook::run(command, config),
         #[cfg(feature = "client")]
         Subcommand::Erase(ref command) => client::erase::run(command, config, &mut io::stdout()),

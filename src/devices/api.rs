@@ -1,4 +1,4 @@
-//! The HTTP API: routes, permissions and responses (`docs/protocol-devices.md` §1).
+//! The HTTP API: routes, permissions and responses (`docs/reference/protocol-devices.md` §1).
 //!
 //! Identifying the caller takes a database query, so a request is kept as an [`UncheckedRequest`] and validated once
 //! the caller is known.
@@ -19,7 +19,7 @@ use crate::store::accounts::rows::{Bearer, DeviceKind, DeviceRow, Platform, Push
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::{Kind, ObjectWriter};
 
-use super::frame::object::FlatObject;
+use super::frame::object::{FlatObject, display_text};
 use super::mail::DeviceMail;
 
 pub use released::DeviceEndpoint;
@@ -202,7 +202,7 @@ impl UncheckedRequest {
 }
 
 fn parse_device_name(body: &FlatObject<'_>) -> Option<String> {
-    body.string("name").filter(|name| is_keepable(name, DEVICE_NAME_BYTES_MAX)).map(Cow::into_owned)
+    display_text(body.get("name")?).filter(|name| is_keepable(name, DEVICE_NAME_BYTES_MAX)).map(Cow::into_owned)
 }
 
 /// Returns the kind of request that runs `question`.

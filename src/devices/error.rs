@@ -1,4 +1,4 @@
-//! Error codes for registrations, frames and calls, and WebSocket close codes (`docs/protocol-devices.md`).
+//! Error codes for registrations, frames and calls, and WebSocket close codes (`docs/reference/protocol-devices.md`).
 
 use crate::ops::metrics::Ending;
 use crate::store::accounts::question::{AccountFault, PolicyFault};

@@ -1,4 +1,4 @@
-//! Parses a device's upgrade request and `register` frame (`docs/protocol-devices.md` §2).
+//! Parses a device's upgrade request and `register` frame (`docs/reference/protocol-devices.md` §2).
 
 use crate::protocol::Request;
 use crate::store::accounts::ids::DeviceId;

@@ -1,5 +1,5 @@
 //! Handles WebSocket input: registers a device, then rate-limits and parses its frames and passes them to the account's
-//! owner (`docs/protocol-devices.md` §2, §6).
+//! owner (`docs/reference/protocol-devices.md` §2, §6).
 //!
 //! Reading from a connection pauses during registration, while a large frame is parsed, and under backpressure.
 

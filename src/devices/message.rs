@@ -1,4 +1,4 @@
-//! Encodes the frames that the relay itself sends (`docs/protocol-devices.md`).
+//! Encodes the frames that the relay itself sends (`docs/reference/protocol-devices.md`).
 
 use uuid::Uuid;
 

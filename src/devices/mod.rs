@@ -1,4 +1,4 @@
-//! The device relay, which connects the desktops and phones of an account (`docs/protocol-devices.md`).
+//! The device relay, which connects the desktops and phones of an account (`docs/reference/protocol-devices.md`).
 //!
 //! Desktops run agents, and phones watch and control them. The relay registers devices, routes calls and replies,
 //! reports presence, and sends each phone the updates of the session that it displays.

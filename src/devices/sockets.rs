@@ -1,4 +1,4 @@
-//! The device WebSockets of one core (`docs/protocol-devices.md` §2, §5).
+//! The device WebSockets of one core (`docs/reference/protocol-devices.md` §2, §5).
 //!
 //! ```text
 //! Upgrading ──caller looked up──▶ Open ──first frame──▶ Registering ──`registered`──▶ Registered

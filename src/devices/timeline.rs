@@ -1,5 +1,5 @@
 //! A phone's queue of session updates, which keeps the newest update per thread and paces sending
-//! (`docs/protocol-devices.md` §5). Performs no I/O.
+//! (`docs/reference/protocol-devices.md` §5). Performs no I/O.
 //!
 //! Invariants:
 //! - A newer update of a thread takes over the queued one's position.

@@ -21,6 +21,8 @@ use crate::protocol::{Protocol, Refused, Request};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::{Target, authority};
 
+const FOREIGN_ORIGIN: &str = "AEP_ORIGINS: the request's Origin is not in the allowed list";
+const FOREIGN_ORIGIN_ADMIN: &str = "the admin listener accepts no requests from pages of other origins";
 const MISDIRECTED: &str = "AEP_HOSTS: the request's Host is not in the allowed list";
 const MISDIRECTED_ADMIN: &str = "AEP_ADMIN_HOSTS: the request's Host is not in the allowed list";
 const AMBIENT_TOKEN: &str = "the request looks like one from a page of another origin, which may not use a token that a \
@@ -105,7 +107,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
         let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
         if (changes || self.config.origins == Origins::Own) && !self.cors.admits(head) {
-            return refused(HttpCode::ForbiddenOrigin, "AEP_ORIGINS: the request's Origin is not in the allowed list");
+            let detail = if self.config.origins == Origins::Own { FOREIGN_ORIGIN_ADMIN } else { FOREIGN_ORIGIN };
+            return refused(HttpCode::ForbiddenOrigin, detail);
         }
         let Some(Match { segment, route }) = self.find(target.path, head) else {
             return refused(HttpCode::NotFound, routes::not_found_detail(target.path));
@@ -139,7 +142,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             Auth::Own => true,
             Auth::Token | Auth::TokenOrForbidden => self.config.access.control_enabled(),
         };
-        needs_token && !(self.accepts_query_token(head, target) && target.first_lossy("access_token").is_some())
+        needs_token
+            && !(self.accepts_query_token(head.method, target.path) && target.first_lossy("access_token").is_some())
     }
 
     /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers
@@ -164,7 +168,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         target: Target<'_>,
         auth: Auth,
     ) -> Result<Option<Arc<ScopedToken>>, Verdict> {
-        let accepts_query = self.accepts_query_token(head, target) && self.label(head) != Some(Endpoint::Devices);
+        let accepts_query =
+            self.accepts_query_token(head.method, target.path) && self.label(head) != Some(Endpoint::Devices);
         let query = target.first_lossy("access_token").filter(|_| accepts_query);
         let Some(text) = presented(head.field("authorization"), query.as_deref()) else { return Ok(None) };
         if auth != Auth::Own && self.is_authorized(head, target) {
@@ -198,14 +203,14 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     pub(super) fn is_authorized(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
         let access = &self.config.access;
         access.permits(head.field("authorization"), None)
-            || (self.accepts_query_token(head, target)
+            || (self.accepts_query_token(head.method, target.path)
                 && access.permits(None, target.first_lossy("access_token").as_deref()))
     }
 
     /// Returns whether the token may be in the query. Browsers cannot set headers on EventSource and WebSocket, and
     /// the reference relay also allows the query when publishing.
-    fn accepts_query_token(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
-        (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own
+    pub(super) fn accepts_query_token(&self, method: &str, path: &str) -> bool {
+        (method == "GET" || path == "/events") && self.config.origins != Origins::Own
     }
 
     /// Registers the request and its token with the guard, unless it exceeds a per-client connection limit.

@@ -1,4 +1,4 @@
-//! CORS headers, preflights and origin checks (`docs/protocol-activity.md` §4, §6).
+//! CORS headers, preflights and origin checks (`docs/reference/protocol-activity.md` §4, §6).
 
 use std::borrow::Cow;
 

@@ -1,7 +1,8 @@
 //! Detects a request from another origin's page whose `Authorization` header was added by a proxy.
 //!
 //! A sign-on proxy turns the user's cookie into a bearer token, and browsers send that cookie whichever page makes the
-//! request. The token then identifies the user, but does not show that the user trusts the page (`docs/security.md`).
+//! request. The token then identifies the user, but does not show that the user trusts the page
+//! (`docs/guide/security.md`).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,12 +1,12 @@
-//! Checks each HTTP request and routes it to a protocol (`docs/protocol-activity.md` §4).
+//! Checks each HTTP request and routes it to a protocol (`docs/reference/protocol-activity.md` §4).
 //!
 //! [`Gateway`] is the service that the engine runs. The gateway combines up to three protocols ([`Protocols`]). The
 //! gateway checks a request's host and origin, path, method and token, in that order (`admission.rs`), and chooses the
 //! response's CORS headers.
 //!
-//! The gateway itself serves `/healthz`, `/metrics`, the watch page and CORS preflights. The gateway also sends the
-//! error response for a request that fails before it is routed. Once a request is routed, errors use the format of the
-//! protocol that serves the path.
+//! The gateway itself serves `/healthz`, `/metrics`, `/openapi.json`, the watch page and CORS preflights. The gateway
+//! also sends the error response for a request that fails before it is routed. Once a request is routed, errors use the
+//! format of the protocol that serves the path.
 //!
 //! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`guard.rs`).
 
@@ -16,7 +16,8 @@ mod cors;
 mod cross_origin;
 pub(crate) mod guard;
 mod live;
-mod page;
+pub(crate) mod openapi;
+pub(crate) mod page;
 mod protocols;
 pub(crate) mod routes;
 pub mod watch;
@@ -40,7 +41,7 @@ use crate::ops::hosts::Hosts;
 use crate::ops::metrics::{self, Metrics, RouteLabel};
 use crate::ops::origins::Origins;
 use crate::protocol::principal::Principal;
-use crate::protocol::routes::{Auth, Match, Route};
+use crate::protocol::routes::{self as route_table, Match, Path};
 use crate::protocol::{AccessRefusal, Protocol, refusal};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::{Fields, json_response};
@@ -54,6 +55,7 @@ pub use protocols::{OneOf, Protocols};
 use cors::Cors;
 use guard::ClientGuard;
 use guard::tokens::AuthLink;
+use openapi::ApiDescription;
 use protocols::{EndpointOf, MailOf};
 use watch::{Inquiry, Watchable};
 
@@ -84,6 +86,8 @@ pub struct Gateway<A, B, C> {
     /// The state for verifying scoped tokens. `None` on the admin listener, which accepts none.
     auth: Option<Arc<AuthLink>>,
     guard: Option<Box<ClientGuard>>,
+    /// The source of `/openapi.json`. `None` disables that path.
+    description: Option<Box<ApiDescription>>,
 }
 
 // The trait objects in `auth` and `guard` hide these auto traits. They are a wake-up function and immutable grants.
@@ -111,7 +115,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     pub fn new(live: Arc<LiveSettings>, protocols: Protocols<A, B, C>) -> Self {
         let (config, _) = live.current();
         let cors = Cors::new(config.origins.clone());
-        Self { live, config, cors, protocols, questions: None, auth: None, guard: None }
+        Self { live, config, cors, protocols, questions: None, auth: None, guard: None, description: None }
     }
 
     /// Makes the gateway accept scoped tokens and apply the per-client limits.
@@ -139,21 +143,29 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             return Some(found.map(Handler::Own));
         }
         let found = self.protocols.find(path, head.method).map(|found| found.map(Handler::Protocol));
-        found.or_else(|| {
-            let route = Route::To(Auth::Open, Handler::Own(routes::OwnEndpoint::Page));
-            self.is_for_page(head, path).then_some(Match { segment: None, route })
-        })
+        found.or_else(|| self.find_file(path, head).map(|found| found.map(Handler::Own)))
     }
 
-    fn is_for_page(&self, head: &RequestHead<'_>, path: &str) -> bool {
-        self.config.page && page::is_requested(head, path)
+    /// Looks up the watch page, its client script or `/openapi.json`, for a path that no protocol serves.
+    #[cold]
+    fn find_file<'a>(&self, path: &'a str, head: &RequestHead<'_>) -> Option<Match<'a, routes::OwnEndpoint>> {
+        route_table::find(self.file_routes(head, path), path, head.method)
+    }
+
+    #[cold]
+    fn file_label(&self, path: &str, head: &RequestHead<'_>) -> Option<metrics::Endpoint> {
+        route_table::label(self.file_routes(head, path), path)
+    }
+
+    fn file_routes(&self, head: &RequestHead<'_>, path: &str) -> &'static [Path<routes::OwnEndpoint>] {
+        if self.config.page && page::is_requested(head, path) { page::PATHS } else { self.description_route() }
     }
 
     /// Returns the metric label of a request, or `None` for an unknown path.
     fn label(&self, head: &RequestHead<'_>) -> Option<metrics::Endpoint> {
         let path = Target::parse(head.target).path;
         let known = routes::label(path, self.config.exposition.is_some()).or_else(|| self.protocols.label(path));
-        known.or_else(|| self.is_for_page(head, path).then_some(metrics::Endpoint::Page))
+        known.or_else(|| self.file_label(path, head))
     }
 
     /// Resumes deferred requests, and closes the connections whose tokens have lapsed.
@@ -190,6 +202,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_response(AccessRefusal::NO_INSPECT),
             (routes::OwnEndpoint::Metrics, _) => self.exposition(head),
             (routes::OwnEndpoint::Page, _) => page::response(head),
+            (routes::OwnEndpoint::OpenApi, _) => self.description_response(),
         }
     }
 
@@ -309,6 +322,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.cors = Cors::new(config.origins.clone());
         self.protocols.on_reload(&limits, config.access.control_enabled());
         self.config = config;
+        if let Some(description) = &mut self.description {
+            description.invalidate();
+        }
         self.guard = self.guard.take().or_else(|| ClientGuard::if_needed(self.auth.as_ref()?));
         Some(limits)
     }

@@ -15,7 +15,7 @@ use crate::ops::metrics;
 use crate::protocol::by_conn::ByConn;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal::access_response;
-use crate::protocol::routes::{self, Match};
+use crate::protocol::routes::{self, Match, Path};
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
@@ -52,6 +52,7 @@ impl<A: Mail, B: Mail, C: Mail> Mail for OneOf<A, B, C> {
 }
 
 pub(super) type MailOf<A, B, C> = OneOf<<A as Protocol>::Mail, <B as Protocol>::Mail, <C as Protocol>::Mail>;
+type RouteTableOf<P> = &'static [Path<<P as Protocol>::Endpoint>];
 pub(super) type EndpointOf<A, B, C> =
     OneOf<<A as Protocol>::Endpoint, <B as Protocol>::Endpoint, <C as Protocol>::Endpoint>;
 
@@ -134,6 +135,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     #[must_use]
     pub fn new(first: A, second: B, third: C) -> Self {
         Self { first, second, third, slot_of: ByConn::default() }
+    }
+
+    /// Returns the route tables of the three protocols.
+    pub(super) fn route_tables(&self) -> (RouteTableOf<A>, RouteTableOf<B>, RouteTableOf<C>) {
+        (self.first.paths(), self.second.paths(), self.third.paths())
     }
 
     /// Looks up a path and a method in the route tables of all protocols.

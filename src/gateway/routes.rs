@@ -1,5 +1,5 @@
-//! The gateway's own routes (`docs/protocol-activity.md` §4). `/healthz` and `/metrics` are served even at the
-//! connection limit.
+//! The gateway's own routes (`docs/reference/protocol-activity.md` §4). `/healthz` and `/metrics` are served even at
+//! the connection limit.
 
 use crate::ops::metrics::{self, RouteLabel};
 use crate::protocol::routes::{self, Auth, Match, Path};
@@ -10,9 +10,11 @@ pub(super) enum OwnEndpoint {
     Health,
     /// `GET /metrics`
     Metrics,
-    /// The watch page or its client script. It is not in the route table, because `/` is served only to requests that
+    /// The watch page or its client script. It has a separate route table, because `/` is served only to requests that
     /// accept HTML.
     Page,
+    /// `GET /openapi.json`
+    OpenApi,
 }
 
 const HEALTH: Path<OwnEndpoint> = Path {
@@ -47,7 +49,7 @@ pub(super) fn not_found_detail(path: &str) -> &'static str {
 }
 
 /// Returns the route table, which includes `/metrics` only if metrics are enabled.
-const fn paths(metrics: bool) -> &'static [Path<OwnEndpoint>] {
+pub(super) const fn paths(metrics: bool) -> &'static [Path<OwnEndpoint>] {
     if metrics { &[HEALTH, METRICS] } else { &[HEALTH] }
 }
 

@@ -28,6 +28,7 @@ mod reload;
 mod setting;
 mod table;
 mod token;
+mod units;
 mod unknown;
 
 use std::collections::HashMap;
@@ -51,6 +52,8 @@ pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
+#[cfg(feature = "client")]
+pub(crate) use command::setup::SetupCommand;
 pub use database::DatabaseUrl;
 pub use dead_letters::DeadLetterCommand;
 pub(crate) use embedded::EmbeddedSettings;
@@ -66,7 +69,7 @@ pub use setting::{ConfigError, Source};
 pub(crate) use table::cluster::ClusterSettings;
 pub use table::command_line::CommandLine;
 #[cfg(feature = "client")]
-pub(crate) use table::command_line::is_agent_hook;
+pub(crate) use table::command_line::{VERSION, is_agent_hook};
 #[cfg(feature = "client")]
 pub use table::{command_line::documented_command, example_file};
 
@@ -88,7 +91,7 @@ use table::history::{HISTORY, HistorySettings};
 use table::{DEVICES, SESSIONS, rows};
 use unknown::UnknownVariables;
 
-const PORT_DEFAULT: u16 = 8787;
+pub(crate) const PORT_DEFAULT: u16 = 8787;
 /// The relay warns if the descriptor limit allows fewer connections.
 const FEW_CONNECTIONS: usize = 1000;
 
@@ -167,6 +170,8 @@ pub struct Config {
     is_scaled: bool,
     machine: Machine,
     unknown: UnknownVariables,
+    /// Warnings of durations that probably lack a unit.
+    unit_warnings: Vec<String>,
     /// An embedded relay's settings, which a reload starts from.
     embedded: Option<EmbeddedSettings>,
 }
@@ -367,6 +372,7 @@ impl Config {
             // Must come after every setting that reads a file.
             files: settings.files_read(),
             unknown: UnknownVariables::default(),
+            unit_warnings: units::warnings(&settings),
             embedded: None,
         })
     }
@@ -405,6 +411,7 @@ impl Config {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> =
             self.unknown.warnings().chain(self.listed.iter().filter_map(|setting| self.unused_flag(setting))).collect();
+        warnings.extend_from_slice(&self.unit_warnings);
         if self.data_dir.starts_with("~") {
             warnings.push(format!(
                 "the data directory ./{} already exists, so its ~ is not expanded to your home directory; to use \

@@ -9,7 +9,8 @@
 //! between cores.
 //!
 //! Labels are enums, never client text, so clients cannot add series. `metrics/limit_usage.rs` reports the usage of
-//! limits, and `metrics/process.rs` the `process_` metrics.
+//! limits, and `metrics/process.rs` the `process_` metrics. `metrics/page_tests.rs` generates
+//! `docs/reference/metrics.md` from the exposition.
 
 /// Declares a set of metrics: the struct, and the list of its rows for the exposition.
 macro_rules! table {
@@ -37,6 +38,8 @@ mod exposition;
 mod features;
 mod labels;
 mod limit_usage;
+#[cfg(all(test, target_os = "linux"))]
+mod page_tests;
 mod process;
 mod value;
 
@@ -68,7 +71,7 @@ table! {
     connections: Gauges<ConnectionKind>,
     /// Connections accepted.
     accepted: Counter,
-    /// Connections rejected with 503 because the connection or file descriptor limit was reached.
+    /// Connections rejected with 503 at the connection or file descriptor limit.
     refused: Counter,
     /// New connections moved to a core that had fewer connections.
     handed_over: Counter,
@@ -76,19 +79,19 @@ table! {
     tls_handshakes: Counter,
     /// TLS handshakes that resumed an earlier session.
     tls_resumptions: Counter,
-    /// TLS handshakes that failed or timed out, including plain HTTP requests to the TLS port.
+    /// TLS handshakes that failed or timed out, including plain HTTP requests. AEP_LOG=debug shows the errors.
     tls_handshake_failures: Counter,
-    /// Unix time at which the TLS certificate expires; 0 without TLS.
+    /// Earliest expiry in the TLS certificate chain, as a Unix time; 0 without TLS.
     tls_certificate_expiry_seconds: Gauge,
-    /// Connections closed, by reason.
+    /// Connections closed. For devices, slow-consumer is close code 1013 and conflict is 4002.
     endings: Counters<Ending>,
-    /// Requests answered, by endpoint and HTTP status class, such as 2xx.
+    /// HTTP requests answered.
     requests: Counters<RequestLabels>,
-    /// Time from receiving a complete publish request to queueing its 202 response.
+    /// Time from receiving a complete publish request to queueing its 202 response, including fan-out to cores.
     publish_seconds: Histogram,
-    /// Time that an event waits for its core to write it to a socket. Excludes delays caused by slow consumers.
+    /// Time that an event waits for its core to write it, excluding slow consumers and AEP_WRITE_DELAY.
     delivery_seconds: Histogram,
-    /// Connections with a full socket buffer. The `over` label gives the minimum bytes waiting in the relay for each.
+    /// Connections with a full socket buffer, by the further bytes that wait in the relay.
     lagging: Gauges<LaggingOver>,
     /// Bytes read from sockets.
     bytes_in: Counter,
@@ -98,7 +101,7 @@ table! {
     writes: Counter,
     /// Event loop iterations.
     turns: Counter,
-    /// Duration of event loop iterations, excluding time spent waiting for I/O.
+    /// Duration of event loop iterations, excluding waits for I/O. Expect under 10 ms unless events reach 1 MiB.
     turn_seconds: Histogram,
     /// Event loop iterations that ended with backpressure on publishers.
     congested_turns: Counter,
@@ -116,21 +119,21 @@ table! {
     events_in: Counter,
     /// Accepted events that AEP_VALIDATE=strict would refuse.
     events_nonconforming: Counter,
-    /// Activity events and batches rejected, by code.
+    /// Activity events and batches rejected.
     rejected: Counters<RejectionCode>,
-    /// Duplicate events: the session's replay buffer already held an event with the same source and id.
+    /// Events whose source and id were already in the session's replay buffer.
     duplicates: Counter,
     /// Activity events queued for delivery, counted once per consumer.
     deliveries: Counter,
-    /// Events dropped because a consumer was too slow, counted once per consumer.
+    /// Debug and info events dropped for slow consumers, counted once per consumer.
     dropped: Counter,
     /// Activity relay consumers disconnected for being too slow.
     slow_consumers: Counter,
     /// Open SSE streams and WebSocket subscriptions on the activity relay.
     subscriptions: Gauge,
-    /// Replays started.
+    /// Replays started, including those of slow consumers that catch up by cursor.
     replays: Counter,
-    /// Gap notices sent to consumers that asked for events that are no longer buffered.
+    /// Gap and replay-exhausted notices sent to consumers that asked for events that are gone.
     replay_exhausted: Counter,
     /// Sessions in the replay buffers.
     sessions: Gauge,
@@ -138,13 +141,13 @@ table! {
     sessions_evicted: Counters<EvictionCause>,
     /// Bytes used by replay buffers.
     replay_bytes: Gauge,
-    /// Control commands, by outcome.
+    /// Control commands.
     commands: Counters<CommandOutcome>,
     /// Events appended to session logs, counted once per log.
     session_entries: Counter,
     /// Tracked deliveries waiting to be acknowledged.
     session_pending: Gauge,
-    /// Retries of tracked deliveries.
+    /// Retries of tracked deliveries. Many retries with few dead letters suggest too short an ack_timeout_ms.
     session_retries: Counter,
     /// Tracked deliveries that were acknowledged.
     session_acknowledged: Counter,
@@ -162,7 +165,7 @@ table! {
     device_updates: Counter,
     /// Updates dropped because a phone's queue or the memory for updates was full, counted once per phone.
     device_updates_dropped: Counter,
-    /// Desktop replies ignored because they matched no pending call.
+    /// Late or duplicate desktop replies, which matched no pending call.
     device_replies_ignored: Counter,
     /// Device frames dropped by the rate limit.
     device_frames_dropped: Counter,
@@ -172,11 +175,11 @@ table! {
     store_changes: Counter,
     /// Failed writes to the delivery database.
     store_failures: Counter,
-    /// Bytes of changes waiting to be written to the delivery database.
+    /// Bytes waiting to be written to the delivery database. Above 64 MiB, posting a tracked event gets 500.
     store_queue_bytes: Gauge,
     /// Dead letters currently stored.
     dead_letters: Gauge,
-    /// Dead letters deleted because the dead letter queue was full.
+    /// Dead letters deleted to stay within the limit of 1,000,000.
     dead_letters_pushed_out: Counter,
     /// Duration of account database queries, including time in the queue.
     account_question_seconds: Histogram,
@@ -184,37 +187,37 @@ table! {
     account_questions: Gauge,
     /// Account database queries that failed or timed out.
     account_failures: Counter,
-    /// Push notifications, by outcome.
+    /// Finished push notifications.
     pushes: Counters<PushOutcome>,
     /// Push notifications waiting to be sent to the push server.
     push_queue: Gauge,
-    /// Relays in the cluster, as this relay sees it. 0 without a cluster.
+    /// Relays whose heartbeats this relay receives, including itself. 0 without a cluster.
     cluster_members: Gauge,
-    /// Age in whole seconds of the oldest write that this relay has not yet read back from the cluster's NATS stream.
+    /// Age in whole seconds of the oldest write that this relay has not read back from NATS.
     cluster_lag_seconds: Gauge,
-    /// Records in the cluster's NATS stream that this relay has yet to read.
+    /// Records in NATS that this relay has yet to read.
     cluster_lag_records: Gauge,
-    /// Bytes of events waiting to be stored in the cluster's NATS stream.
+    /// Bytes of events waiting to be stored in NATS.
     cluster_queue_bytes: Gauge,
-    /// Records read from the cluster's NATS stream.
+    /// Records read from NATS.
     cluster_records: Counter,
-    /// Invalid records and lines skipped in the cluster's NATS stream.
+    /// Invalid records and lines skipped in the NATS stream.
     cluster_rejected: Counter,
-    /// Times that records needed by this relay were missing from the cluster's NATS stream.
+    /// Times that records were missing from the NATS stream.
     cluster_gaps: Counter,
-    /// Sessions whose history was loaded from the cluster's NATS stream so that a consumer could resume.
+    /// Sessions loaded from NATS so that a consumer could resume.
     cluster_cold_reads: Counter,
-    /// Attempts to fetch the identity provider's JWT verification keys from jwks-url.
+    /// Attempts to fetch a JWT issuer's keys from jwks-url.
     jwks_fetches: Counter,
-    /// Failed attempts to fetch the identity provider's JWT verification keys from jwks-url.
+    /// Failed attempts to fetch a JWT issuer's keys.
     jwks_failures: Counter,
-    /// Actions requested through the admin API, by action and outcome.
+    /// Actions requested through the admin API.
     admin_actions: Counters<AdminLabels>,
     /// 1 while /readyz reports that the relay is not ready, otherwise 0.
     not_ready: Gauge,
     /// Cores whose event loop has been stuck for five seconds. Requires the admin listener or the systemd watchdog.
     hanging_cores: Gauge,
-    /// Configuration reloads, by outcome.
+    /// Configuration reloads.
     config_reloads: Counters<ReloadOutcome>,
 }
 

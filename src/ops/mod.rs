@@ -5,6 +5,8 @@
 pub mod auth;
 pub(crate) mod clock;
 pub mod config;
+#[cfg(test)]
+mod generated_page_tests;
 pub(crate) mod hosts;
 pub(crate) mod https;
 pub mod log;

@@ -5,13 +5,22 @@
 //!
 //! Invariant: each line is returned once and in order, whatever the budgets.
 
+mod mistake;
+
+use std::fmt::Display;
 use std::ops::Range;
 
 use memchr::memchr;
 
 use crate::wire::http1::gzip::has_coding;
 use crate::wire::http1::{Framing, RequestHead};
+use crate::wire::json::JsonFault;
 use crate::wire::ndjson::LineCount;
+
+pub(crate) use mistake::BatchMistake;
+
+const CONTENT_TYPE_RULE: &str = "content-type: must be application/json for one event, or application/x-ndjson for \
+                                 one event per line; with curl, set it with -H and send a file with --data-binary";
 
 /// The format of a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,9 +50,7 @@ impl BodyKind {
             Some(kind) if kind.eq_ignore_ascii_case(b"application/json") => Self::Single,
             Some(kind) if kind.eq_ignore_ascii_case(b"application/x-ndjson") => Self::Lines,
             Some(kind) if kind.eq_ignore_ascii_case(b"application/jsonl") => Self::Lines,
-            _ => {
-                return Err(BodyRefusal::Unsupported("content-type: must be application/json or application/x-ndjson"));
-            }
+            _ => return Err(BodyRefusal::Unsupported(CONTENT_TYPE_RULE)),
         };
         // The engine inflates gzip. Values that name no compression, such as `utf-8`, are ignored.
         if has_coding(head, &["br", "compress", "deflate", "x-compress", "zstd"]) {
@@ -121,6 +128,27 @@ impl BodyLines {
     /// Returns whether the body ends with the current line or its newline.
     pub(crate) fn is_last(&self) -> bool {
         self.line.end + 1 >= self.body.len()
+    }
+
+    /// Describes the current line's `error`, with advice if the body is a batch in the wrong format. `fault` is the
+    /// line's JSON error, if it has one.
+    #[cold]
+    pub(crate) fn explain(&self, error: &dyn Display, fault: Option<&JsonFault>) -> String {
+        match self.line().and_then(|(_, line)| BatchMistake::in_event(line, fault)) {
+            // No line continues the event, so it is truncated.
+            Some(BatchMistake::Unfinished) if self.is_last() => error.to_string(),
+            Some(mistake) => format!("{error}: {}", mistake.advice()),
+            None => error.to_string(),
+        }
+    }
+
+    /// Describes a body with more than `events_max` lines. If it is pretty-printed, its lines are not events.
+    #[cold]
+    pub(crate) fn explain_excess(&self, events_max: usize) -> String {
+        match BatchMistake::in_first_line(&self.body) {
+            Some(mistake) => format!("AEP_MAX_BATCH: more than {events_max} lines in one batch: {}", mistake.advice()),
+            None => format!("AEP_MAX_BATCH: more than {events_max} events in one batch; split the batch"),
+        }
     }
 
     pub(crate) fn into_body(self) -> Vec<u8> {

@@ -1,4 +1,5 @@
-//! Stream cursors: one value that says how far a consumer has read every session (`docs/protocol-activity.md` §10).
+//! Stream cursors: one value that says how far a consumer has read every session
+//! (`docs/reference/protocol-activity.md` §10).
 //!
 //! Each owner core numbers its events in order of arrival, and every other core receives them in that order. A cursor
 //! is therefore a vector with one arrival number per owner, and the id of the [`CursorTimeline`] that those numbers

@@ -1,5 +1,5 @@
 //! `DELETE /history` on the client's core: checks the request, sends it to the session's owner and responds
-//! (`docs/protocol-activity.md` §11).
+//! (`docs/reference/protocol-activity.md` §11).
 
 use std::borrow::Cow;
 

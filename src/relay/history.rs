@@ -1,5 +1,5 @@
 //! `GET /history` on the client's core: checks the request, queries every owner and merges the results
-//! (`docs/protocol-activity.md` §11). `replay/history.rs` reads the stores.
+//! (`docs/reference/protocol-activity.md` §11). `replay/history.rs` reads the stores.
 //!
 //! An archive lists the sessions of all owners in one query, once each owner has reported its arrival number.
 
@@ -18,7 +18,7 @@ use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::buffer::Key;
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::event::Capture;
+use crate::relay::event::{Capture, NO_TIME_MS};
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::relay::mail::history::{EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing};
@@ -84,10 +84,14 @@ impl HistoryRequest {
             Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().unwrap_or(LIMIT_MAX),
             Some(_) => return Err(bad_request("limit: must be a whole number, 0 or more")),
         };
-        let time = |name, rule, default| {
-            parameter(name).map_or(Ok(default), |text| rfc3339::unix_ms(&text).ok_or_else(|| bad_request(rule)))
+        let time = |name, rule| {
+            parameter(name).map(|text| rfc3339::unix_ms(&text).ok_or_else(|| bad_request(rule))).transpose()
         };
-        let times = time("since", SINCE_RULE, i64::MIN)?..=time("until", UNTIL_RULE, i64::MAX)?;
+        let times = match (time("since", SINCE_RULE)?, time("until", UNTIL_RULE)?) {
+            (None, None) => i64::MIN..=i64::MAX,
+            // An event without a readable time matches neither parameter.
+            (since, until) => since.unwrap_or(NO_TIME_MS + 1)..=until.unwrap_or(i64::MAX),
+        };
         let before = parameter("before");
         let subject = match target.first_lossy("session") {
             Some(session) => {

@@ -1,4 +1,4 @@
-//! The activity relay: a per-core state machine that implements §2–§11 of `docs/protocol-activity.md`.
+//! The activity relay: a per-core state machine that implements §2–§11 of `docs/reference/protocol-activity.md`.
 //!
 //! Every core runs three components:
 //!

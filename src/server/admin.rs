@@ -10,6 +10,7 @@ use crate::admin::AdminListener;
 use crate::admin::watched::{AllAdminMail, Steerable, WatchedRelay};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::{Engine, EngineConfig, Port, StartError};
+use crate::gateway::openapi::DescribedListener;
 use crate::gateway::{Absent, Gateway, GatewayConfig, LiveSettings, Protocols};
 use crate::limits::Limits;
 use crate::ops::auth::{Access, Token};
@@ -130,6 +131,7 @@ pub(super) fn start(
     let engine = bound.start(|_| {
         let listener = AdminListener::new(Arc::clone(&watched)).with_accounts(accounts.clone());
         Gateway::new(Arc::clone(&live), Protocols::new(listener, Absent, Absent))
+            .with_description(DescribedListener::Admin { has_accounts: accounts.is_some() })
     })?;
     Ok(AdminEngine { engine: Some(engine), address, uses_tls })
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::engine::service::{Admits, ConnId, CoreId, Response};
-use crate::protocol::body::{BodyKind, BodyLines};
+use crate::protocol::body::{BatchMistake, BodyKind, BodyLines};
 use crate::protocol::by_conn::ByConn;
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::{ObjectWriter, SlicedScan, array};
@@ -160,7 +160,7 @@ impl PostIntake {
             match read {
                 ParseStep::Unfinished => self.reading.push_back(body),
                 ParseStep::Complete if body.is_array && body.events.is_empty() => {
-                    self.post(body, Some(error::refusal(400, ARRAY_BODY)))
+                    self.post(body, Some(error::refusal(400, BatchMistake::Array.advice())))
                 }
                 ParseStep::Complete => self.post(body, None),
                 ParseStep::Malformed(refusal) => self.post(body, Some(refusal)),
@@ -334,17 +334,13 @@ pub const NOT_STORED: &str = "the relay could not write the event to disk; send 
 const ALL_FULL: &str =
     "every tracked subscription that matches the event has too many pending deliveries; send it again later";
 
-const ARRAY_BODY: &str =
-    "the body is a JSON array; send NDJSON instead: one event per line, with Content-Type: application/x-ndjson";
-
 impl BodyParser {
     fn read(&mut self, reader: &mut EventReader, events_max: usize, budget: &mut usize) -> ParseStep {
         match self.lines.count(events_max, budget) {
             None if !self.lines.is_counted() => return ParseStep::Unfinished,
             Some(0) => return ParseStep::Malformed(error::refusal(400, "the body is empty; send at least one event")),
             Some(lines) if lines > events_max => {
-                let rule = format!("AEP_MAX_BATCH: more than {events_max} events in one batch; split the batch");
-                return ParseStep::Refused(error::refusal(413, rule));
+                return ParseStep::Refused(error::refusal(413, self.lines.explain_excess(events_max)));
             }
             _ => {}
         }
@@ -378,11 +374,9 @@ impl BodyParser {
                     self.opens.get_or_insert(false);
                     self.rejected.push((self.index, fault));
                 }
-                Err(LineFault::Json(_)) if self.is_array => {
-                    return ParseStep::Malformed(error::refusal(400, ARRAY_BODY));
-                }
                 Err(LineFault::Json(fault)) => {
-                    return ParseStep::Malformed(error::refusal(400, format!("line {number}: {fault}")));
+                    let reason = self.lines.explain(&fault, Some(&fault));
+                    return ParseStep::Malformed(error::refusal(400, format!("line {number}: {reason}")));
                 }
             }
             self.scan = None;

@@ -1,4 +1,4 @@
-//! The session transport: publish and subscribe with acknowledgements (`docs/protocol-sessions.md`).
+//! The session transport: publish and subscribe with acknowledgements (`docs/reference/protocol-sessions.md`).
 //!
 //! Clients post events into sessions and subscribe to them by pattern. An event that matches a tracked subscription
 //! stays on disk until it is acknowledged. An unacknowledged event is retried with backoff, and becomes a dead letter
@@ -9,8 +9,8 @@
 //! event streams.
 //!
 //! [`Sessions`] implements [`Protocol`] and runs each component once per event loop iteration. The module is a state
-//! machine that uses no sockets, clocks or files. `docs/sessions-internals.md` follows an event through the components.
-//! Section numbers such as "protocol §2" refer to `docs/protocol-sessions.md`.
+//! machine that uses no sockets, clocks or files. `docs/contributing/architecture.md#the-session-transport` follows an
+//! event through the components. Section numbers such as "protocol §2" refer to `docs/reference/protocol-sessions.md`.
 
 pub mod admin;
 pub mod announce;

@@ -9,6 +9,7 @@ pub mod json;
 pub(crate) mod ndjson;
 pub(crate) mod rfc3339;
 pub mod sse;
+pub(crate) mod timestamp;
 pub mod url;
 pub mod websocket;
 

@@ -1,4 +1,4 @@
-//! Validates and parses RFC 3339 timestamps.
+//! Validates, parses and formats RFC 3339 timestamps.
 
 /// Returns whether `text` is a `date-time` with a real calendar date and a zone. Allows `t`, `z` and second 60.
 #[must_use]
@@ -16,6 +16,14 @@ pub fn unix_ms(text: &str) -> Option<i64> {
     let days = year * 365 + leap_days + (month * 153 + 2) / 5 + day - 1 - DAYS_TO_1970;
     let digits = fraction.iter().map(|digit| i64::from(digit - b'0')).chain(std::iter::repeat(0));
     Some(digits.take(3).fold(days * 86_400 + second, |time, digit| time * 10 + digit))
+}
+
+/// Formats milliseconds since 1970 in UTC. Returns `None` outside the years 1970 to 9999.
+#[cfg(feature = "client")]
+pub(crate) fn format_ms(ms: i64) -> Option<String> {
+    const YEAR_10000_MS: u64 = 253_402_300_800_000;
+    let ms = u64::try_from(ms).ok().filter(|ms| *ms < YEAR_10000_MS)?;
+    Some(humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms)).to_string())
 }
 
 /// The days from 1 March of the year 0 to 1 January 1970.

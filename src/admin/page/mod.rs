@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use crate::engine::service::Response;
+use crate::gateway::page::without_comment_lines;
 use crate::wire::http1::RequestHead;
 
 use super::endpoints::PageFile;
@@ -15,7 +16,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 /// The style, starting with the rules that it shares with the watch page.
 const STYLE: &str = concat!(include_str!("../../gateway/page/look.css"), include_str!("page.css"));
 /// The script, starting with the files that it shares with the watch page.
-const SCRIPT: &str = concat!(
+const SCRIPT_SOURCE: &str = concat!(
     include_str!("../../gateway/page/script/text.js"),
     include_str!("../../gateway/page/script/event.js"),
     include_str!("../../gateway/page/script/token.js"),
@@ -23,10 +24,11 @@ const SCRIPT: &str = concat!(
     include_str!("../../gateway/page/script/words.js"),
     include_str!("page.js"),
 );
+static SCRIPT: LazyLock<String> = LazyLock::new(|| without_comment_lines(SCRIPT_SOURCE));
 const MARKUP: &str = include_str!("page.html");
 /// The ETag of all three files, which changes when any of them does.
 static TAG: LazyLock<String> = LazyLock::new(|| {
-    let sum = [MARKUP, STYLE, SCRIPT].map(|text| format!("{:08x}", crc32fast::hash(text.as_bytes())));
+    let sum = [MARKUP, STYLE, SCRIPT.as_str()].map(|text| format!("{:08x}", crc32fast::hash(text.as_bytes())));
     format!("\"{}\"", sum.concat())
 });
 
@@ -35,7 +37,7 @@ pub(super) fn answer(file: PageFile, head: &RequestHead<'_>) -> Response {
     let (kind, text) = match file {
         PageFile::Html => ("text/html; charset=utf-8", MARKUP),
         PageFile::Css => ("text/css; charset=utf-8", STYLE),
-        PageFile::Js => ("text/javascript; charset=utf-8", SCRIPT),
+        PageFile::Js => ("text/javascript; charset=utf-8", SCRIPT.as_str()),
     };
     let mut fields = vec![("etag", Cow::Borrowed(TAG.as_str())), ("cache-control", Cow::Borrowed("no-cache"))];
     if head.field("if-none-match") == Some(TAG.as_bytes()) {
@@ -56,7 +58,7 @@ mod tests {
 
     #[test]
     fn page_is_small_and_has_no_external_urls() {
-        let (html, css, js) = (MARKUP, STYLE, SCRIPT);
+        let (html, css, js) = (MARKUP, STYLE, SCRIPT.as_str());
         assert!(html.len() + css.len() + js.len() <= 48 << 10);
         for text in [html, css, js] {
             // The command line that the page displays contains the relay's own URL.

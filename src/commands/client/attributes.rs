@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use crate::wire::json::{Value, unescape, value_at};
+use crate::wire::timestamp;
 
 /// An event's position within its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +68,11 @@ impl<'a> EventAttributes<'a> {
         attrs.position = seq.map(|seq| EventPosition { epoch, seq });
         attrs
     }
+
+    /// Returns `time` in milliseconds since 1970, as the relay reads it, or `None` if it is not a timestamp.
+    pub(super) fn time_ms(&self) -> Option<i64> {
+        timestamp::unix_ms(&self.time)
+    }
 }
 
 impl EventPosition {
@@ -85,6 +91,11 @@ pub(super) const SUBSTITUTE: char = char::REPLACEMENT_CHARACTER;
 pub(super) fn attribute_text(value: Value<'_>) -> Cow<'_, str> {
     let raw = value.raw_string().unwrap_or_default();
     unescape(raw).unwrap_or_else(|_| format!("{SUBSTITUTE}{raw}").into())
+}
+
+/// Returns the text of a string for people to read, or "" for any other value. A lone surrogate becomes U+FFFD.
+pub(super) fn readable_text(value: Value<'_>) -> Cow<'_, str> {
+    value.string_lossy().unwrap_or_default()
 }
 
 /// Reads a `seq` or an `epoch` as the relay does. It may be written as `1.0`, `1e3` or `"2"`, and is rounded down.

@@ -14,7 +14,7 @@ pub(in crate::commands) fn run(
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     let query: String = form_urlencoded::byte_serialize(command.session.as_bytes()).collect();
-    let answer = RelayLink::configured(&command.url, config).delete(&format!("/history?session={query}"))?;
+    let answer = RelayLink::configured_or_set_up(&command.url, config).delete(&format!("/history?session={query}"))?;
     let erased = value_at(&answer, 0).and_then(|answer| answer.member("erased"));
     let session = printable(&command.session);
     if erased.ok_or("the relay's answer does not say whether it erased the session")?.kind != Kind::True {

@@ -1,6 +1,5 @@
 //! Makes a client command's authenticated requests to a relay.
 
-use std::fs::File;
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,9 +10,9 @@ use ureq::http::Response;
 use ureq::{Body, BodyReader};
 
 use super::error::{LinkError, RelayRefusal};
+use super::installation::{Installation, read_token};
 use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::stream::{MESSAGE_BYTES_MAX, SseReader};
-use crate::base::text;
 use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::commands::http::{HttpClient, HttpSendError, RelayRequest};
 use crate::ops::auth::Token;
@@ -26,8 +25,6 @@ pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Maximum bytes that are read of an error response.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
-
-const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub(in crate::commands) struct RelayLink {
@@ -64,6 +61,19 @@ impl RelayLink {
         Self { token_file, ..Self::new(url, config.token.as_ref(), config.tls.ca.as_deref()) }
     }
 
+    /// Like [`Self::configured`]. If the settings have no token and `url` is the relay that `setup` has installed, the
+    /// link sends that relay's token.
+    pub(super) fn configured_or_set_up(url: &RelayUrl, config: &Config) -> Self {
+        let set_up = || {
+            let installation = Installation::locate().ok()?;
+            let choices = installation.read_choices().ok()?.filter(|choices| choices.is_relay(&url.to_string()))?;
+            // The token goes to the relay's own address. `localhost` could reach another program on ::1.
+            let link = Self::new(&choices.url(), Some(&read_token(&installation.token)?), None);
+            Some(Self { token_file: Some(installation.token), ..link })
+        };
+        config.token.is_none().then(set_up).flatten().unwrap_or_else(|| Self::configured(url, config))
+    }
+
     /// Returns a link to the same relay that sends no token.
     pub(super) fn anonymous(&self) -> Self {
         Self::new(self.http.url(), None, Some(&self.roots))
@@ -88,8 +98,7 @@ impl RelayLink {
     }
 
     fn read_token_file(&self) -> Option<String> {
-        let content = text::read(File::open(self.token_file.as_ref()?).ok()?, TOKEN_FILE_BYTES_MAX).ok()?;
-        Token::parse_outgoing(text::trim(&content)).as_ref().map(Token::authorization)
+        read_token(self.token_file.as_ref()?).as_ref().map(Token::authorization)
     }
 
     /// Sends a `GET` and returns the response body.

@@ -1,8 +1,8 @@
-//! The client commands (`tail`, `pub`, `send`, `roster`, `check`, `erase`, `hook` and `notify`) and the simulated
-//! agents of `demo`.
+//! The client commands (`tail`, `pub`, `send`, `roster`, `check`, `erase`, `hook`, `notify`, `setup` and `doctor`) and
+//! the simulated agents of `demo`.
 //!
-//! They use only the wire protocol in `docs/protocol-activity.md`, so they work with any AEP relay. `link.rs` and
-//! `socket.rs` connect over HTTP and WebSocket. `stream.rs`, `feed/` and `attributes.rs` parse what arrives, and
+//! They use only the wire protocol in `docs/reference/protocol-activity.md`, so they work with any AEP relay. `link.rs`
+//! and `socket.rs` connect over HTTP and WebSocket. `stream.rs`, `feed/` and `attributes.rs` parse what arrives, and
 //! `show.rs` formats events. Each command has its own module.
 //!
 //! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
@@ -16,16 +16,19 @@ pub(super) mod erase;
 pub(super) mod error;
 mod feed;
 pub(super) mod hook;
+mod installation;
 pub(super) mod interrupt;
 pub(super) mod link;
 pub(super) mod notify;
 mod publish;
 mod roster;
 mod send;
+pub(super) mod setup;
 pub(super) mod show;
 mod socket;
 mod stream;
 mod tail;
+mod user_files;
 
 use std::error::Error;
 use std::io::{self, Write};
@@ -34,13 +37,14 @@ use super::terminal::printable;
 use crate::ops::auth::Token;
 use crate::ops::config::{ClientAction, ClientCommand, Config};
 use crate::ops::relay_url::RelayUrl;
+pub(super) use installation::new_token;
 use link::RelayLink;
 use show::OutputFormat;
 
 /// Runs a client command and returns its exit status.
 pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
-    let link = RelayLink::configured(&command.url, config);
+    let link = RelayLink::configured_or_set_up(&command.url, config);
     let format = OutputFormat::to_stdout(command.json, command.colorless);
     match &command.action {
         ClientAction::Tail(args) => tail::run(&link, args, &config.arguments, format, out),

@@ -30,7 +30,7 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
 }
 
 fn cells(entry: Value<'_>) -> [String; HEAD.len()] {
-    let word = |value: Option<Value<'_>>| value.and_then(Value::string).unwrap_or_default().into_owned();
+    let word = |value: Option<Value<'_>>| value.and_then(Value::string_lossy).unwrap_or_default().into_owned();
     let accepts = entry.member("control").and_then(|control| control.member("accepts"));
     let accepts: Vec<String> =
         accepts.into_iter().flat_map(|list| list.elements()).map(|kind| word(Some(kind))).collect();

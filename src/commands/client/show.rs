@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal, Write};
 use super::attributes::{EventAttributes, attribute_text};
 use crate::commands::terminal::printable;
 use crate::wire::json::{Kind, Value, compact, has_line_break, unescape};
+use crate::wire::rfc3339;
 
 /// Each severity's name, symbol and ANSI colour.
 const SEVERITIES: [(&str, &str, &str); 6] = [
@@ -80,7 +81,7 @@ impl OutputFormat {
         };
         let [agent, kind, session] = [&attrs.agent, &attrs.kind, &attrs.session].map(|text| printable(text));
         let what = paint(color, &format!("{sign} {kind:<22}"));
-        let line = format!("{} {agent:<10} {what} {}", paint("2", clock(&attrs.time)), summary(attrs));
+        let line = format!("{} {agent:<10} {what} {}", paint("2", &clock(attrs)), summary(attrs));
         writeln!(out, "{}  {}", line.trim_end(), paint("2", &session))?;
         if attrs.kind == QUESTION { question(out, attrs) } else { Ok(()) }
     }
@@ -115,16 +116,18 @@ fn elements<'a>(object: Value<'a>, name: &str) -> impl Iterator<Item = Value<'a>
 
 /// Formats an option, field or choice as `id: label`, or as JSON if it has another shape.
 fn labelled(item: Value<'_>) -> String {
-    match ["id", "label"].map(|name| item.member(name).and_then(Value::string)) {
+    match [item.member("id").and_then(Value::string), item.member("label").and_then(Value::string_lossy)] {
         [Some(id), Some(label)] => format!("{id}: {label}"),
         _ => item.text.to_owned(),
     }
 }
 
-/// Returns the `HH:MM:SS` part of a timestamp, or dashes if it has none.
-fn clock(time: &str) -> &str {
+/// Returns the event's time of day as it is written, or else in UTC. Returns dashes if the event has no readable time.
+fn clock(attrs: &EventAttributes<'_>) -> String {
     let fits = |(at, byte): (usize, u8)| if at % 3 == 2 { byte == b':' } else { byte.is_ascii_digit() };
-    time.get(11..19).filter(|clock| clock.bytes().enumerate().all(fits)).unwrap_or("--:--:--")
+    let clock_in = |time: &str| time.get(11..19).filter(|clock| clock.bytes().enumerate().all(fits)).map(str::to_owned);
+    let in_utc = || clock_in(&rfc3339::format_ms(attrs.time_ms()?)?);
+    clock_in(&attrs.time).or_else(in_utc).unwrap_or_else(|| "--:--:--".to_owned())
 }
 
 /// Summarizes an event's payload. A question is never shortened, because the reader may approve what it says.
@@ -141,7 +144,7 @@ pub(super) fn summary(attrs: &EventAttributes<'_>) -> String {
             None => member(data?, path).filter(|value| matches!(value.kind, Kind::String | Kind::Number)),
         };
         let Some(value) = paths.split('|').find_map(found) else { continue };
-        let text = value.string().unwrap_or_else(|| value.text.into());
+        let text = value.string_lossy().unwrap_or_else(|| value.text.into());
         if text.is_empty() || parts.len() == SUMMARY_PARTS_MAX {
             continue;
         }
@@ -241,7 +244,7 @@ mod tests {
             })
         }
         let Some(directory) = std::env::var_os("AEP_TEST_SCHEMAS") else {
-            return crate::skip::skip("the AEP schemas", "set AEP_TEST_SCHEMAS; see docs/contributing.md");
+            return crate::skip::skip("the AEP schemas", "set AEP_TEST_SCHEMAS; see docs/contributing/development.md");
         };
         let read = |entry: io::Result<std::fs::DirEntry>| std::fs::read_to_string(entry.unwrap().path()).ok();
         let schemas: Vec<String> = std::fs::read_dir(directory).unwrap().filter_map(read).collect();

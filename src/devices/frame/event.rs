@@ -1,4 +1,4 @@
-//! Parses the events that the relay acts on (`docs/protocol-devices.md` §5).
+//! Parses the events that the relay acts on (`docs/reference/protocol-devices.md` §5).
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use crate::store::accounts::ids::DeviceId;
 use crate::store::accounts::rows::{DeviceKind, DeviceNote, is_keepable};
 use crate::wire::json::{Kind, Value};
 
-use super::object::{FlatObject, characters};
+use super::object::{FlatObject, characters, display_text};
 use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Sender, TextEdit};
 
 /// Maximum length of a session name, in bytes.
@@ -18,6 +18,7 @@ const ALIAS_SUFFIX: &str = ":skills-agent";
 const ALERT_BYTES_MAX: [usize; 2] = [256, 2 << 10];
 /// The requirement that [`characters`] checks.
 const STRING_RULE: &str = "must be a string of at most 256 KiB";
+const SURROGATE_RULE: &str = "must not contain invalid Unicode (a lone surrogate)";
 
 /// An event type that the relay acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,9 +112,26 @@ fn field<'a, T>(
     payload.get(name).and_then(read).ok_or_else(|| InvalidField { name, rule }.into())
 }
 
+/// Reads an identifier like [`field`]. If a lone surrogate makes it invalid, the error says so.
+fn identifier<'a, T>(
+    payload: &FlatObject<'a>,
+    name: &'static str,
+    rule: &'static str,
+    read: impl FnOnce(Value<'a>) -> Option<T>,
+) -> Result<T, FrameRejection> {
+    field(payload, name, rule, read).map_err(|rejection| {
+        let has_lone_surrogate = |value| characters(value).is_none() && display_text(value).is_some();
+        if payload.get(name).is_some_and(has_lone_surrogate) {
+            InvalidField { name, rule: SURROGATE_RULE }.into()
+        } else {
+            rejection
+        }
+    })
+}
+
 /// Returns the session that `appSessionId` stands for.
 fn session(payload: &FlatObject<'_>) -> Result<Box<str>, FrameRejection> {
-    field(payload, "appSessionId", "must be a string of 1 to 1,024 bytes", |value| {
+    identifier(payload, "appSessionId", "must be a string of 1 to 1,024 bytes", |value| {
         let text = characters(value)?;
         let name = Some(text.trim()).filter(|name| name.len() <= SESSION_BYTES_MAX)?;
         Some(name.strip_suffix(ALIAS_SUFFIX).unwrap_or(name)).filter(|name| !name.is_empty()).map(Box::from)
@@ -134,13 +152,14 @@ fn update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit),
         field(payload, name, "must be an integer from 0 to 2^64 - 1", read)
     };
     let session = session(payload)?;
-    let thread = field(payload, "threadId", "must be null or a string of at most 256 KiB", |value| match value.kind {
-        Kind::Null => Some(None),
-        _ => Some(Some(characters(value)?.into())),
-    })?;
+    let thread =
+        identifier(payload, "threadId", "must be null or a string of at most 256 KiB", |value| match value.kind {
+            Kind::Null => Some(None),
+            _ => Some(Some(characters(value)?.into())),
+        })?;
     let snapshot = field(payload, "snapshot", "is required", |value| Some(value.range()))?;
     // `authorizationGeneration` is removed, because the phones have no use for it.
-    let (authorization, removed) = field(payload, "authorizationGeneration", STRING_RULE, |value| {
+    let (authorization, removed) = identifier(payload, "authorizationGeneration", STRING_RULE, |value| {
         Some((characters(value)?.into(), payload.range_of("authorizationGeneration")?))
     })?;
     let shift = if removed.start < snapshot.start { removed.len() } else { 0 };
@@ -169,7 +188,7 @@ fn project_directory(payload: &FlatObject<'_>) -> Result<DeviceNote, FrameReject
     let rule = "must be null or a string of at most 4,096 bytes without NUL characters";
     let directory = field(payload, "projectDirectory", rule, |value| match value.kind {
         Kind::Null => Some(None),
-        _ => Some(Some(characters(value).filter(|text| is_keepable(text, DEVICE_TEXT_BYTES_MAX))?.into_owned())),
+        _ => Some(Some(display_text(value).filter(|text| is_keepable(text, DEVICE_TEXT_BYTES_MAX))?.into_owned())),
     });
     directory.map(DeviceNote::ProjectDirectory)
 }
@@ -177,7 +196,7 @@ fn project_directory(payload: &FlatObject<'_>) -> Result<DeviceNote, FrameReject
 fn alert(payload: &FlatObject<'_>) -> Result<Content, FrameRejection> {
     let text = |name, bytes_max| {
         field(payload, name, STRING_RULE, |value| {
-            let text = characters(value)?;
+            let text = display_text(value)?;
             text.get(..text.floor_char_boundary(bytes_max)).map(str::to_owned)
         })
     };

@@ -1,4 +1,4 @@
-//! Parses the frames of registered devices, without I/O (`docs/protocol-devices.md` §4, §5).
+//! Parses the frames of registered devices, without I/O (`docs/reference/protocol-devices.md` §4, §5).
 //!
 //! Frames are never reserialized. They are forwarded as received, except for single members that are removed or added.
 

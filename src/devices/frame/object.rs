@@ -19,6 +19,11 @@ pub fn characters(value: Value<'_>) -> Option<Cow<'_, str>> {
     if value.text.len() > TEXT_BYTES_MAX { None } else { value.string() }
 }
 
+/// Decodes a string for people to read, like [`characters`], but replaces each lone surrogate with U+FFFD.
+pub(in crate::devices) fn display_text(value: Value<'_>) -> Option<Cow<'_, str>> {
+    if value.text.len() > TEXT_BYTES_MAX { None } else { value.string_lossy() }
+}
+
 /// A JSON object with at most [`MEMBERS_MAX`] members, which have distinct names.
 #[derive(Debug, Clone, Copy)]
 pub struct FlatObject<'a> {

@@ -1,4 +1,4 @@
-//! Tracks an account's open calls (`docs/protocol-devices.md` §4).
+//! Tracks an account's open calls (`docs/reference/protocol-devices.md` §4).
 //!
 //! - A desktop has at most one open call per id. Both maps hold the same calls.
 //! - Above `calls_max` calls, a phone loses its oldest. If the account has more than [`ACCOUNT_CALLS_FACTOR`] times

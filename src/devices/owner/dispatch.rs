@@ -1,4 +1,4 @@
-//! Routes the frames of registered devices (`docs/protocol-devices.md` §4, §5).
+//! Routes the frames of registered devices (`docs/reference/protocol-devices.md` §4, §5).
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Stores an account's leases: the phones' temporary subscriptions to sessions (`docs/protocol-devices.md` §5).
+//! Stores an account's leases: the phones' temporary subscriptions to sessions
+//! (`docs/reference/protocol-devices.md` §5).
 //!
 //! A phone holds at most one lease, which its route records. A session keeps its authorization while it has an
 //! unexpired lease. After that, its next lease gets a new authorization. Leases expire without a notification.

@@ -1,4 +1,4 @@
-//! Grants and ends leases, notifies desktops, and forwards session updates (`docs/protocol-devices.md` §5).
+//! Grants and ends leases, notifies desktops, and forwards session updates (`docs/reference/protocol-devices.md` §5).
 
 use std::sync::Arc;
 

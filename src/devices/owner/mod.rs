@@ -1,4 +1,4 @@
-//! The state of the accounts that this core owns (`docs/protocol-devices.md` §2 to §5).
+//! The state of the accounts that this core owns (`docs/reference/protocol-devices.md` §2 to §5).
 //!
 //! Messages are handled synchronously, in arrival order. Database results for an account arrive in the order in which
 //! the queries ran. Frames from a replaced connection are ignored.

@@ -1,4 +1,4 @@
-//! Tracks unsaved changes of device state (*notes*), to retry failed saves (`docs/protocol-devices.md` §5).
+//! Tracks unsaved changes of device state (*notes*), to retry failed saves (`docs/reference/protocol-devices.md` §5).
 //!
 //! Only the newest note per device and field is kept. An account keeps at most `devices_max` notes, however long the
 //! database is down, and has one retry timer.

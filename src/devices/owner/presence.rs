@@ -1,4 +1,4 @@
-//! Tracks presence, saves device state and closes connections (`docs/protocol-devices.md` §3).
+//! Tracks presence, saves device state and closes connections (`docs/reference/protocol-devices.md` §3).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Validates, throttles and completes registrations (`docs/protocol-devices.md` §2).
+//! Validates, throttles and completes registrations (`docs/reference/protocol-devices.md` §2).
 
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::DeviceId;

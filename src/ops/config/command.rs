@@ -3,12 +3,15 @@
 pub(super) mod arguments;
 #[cfg(feature = "client")]
 pub(super) mod erase;
+pub(super) mod groups;
 #[cfg(feature = "client")]
 pub(super) mod hook;
 pub(super) mod jwt;
 #[cfg(feature = "client")]
 pub(super) mod notify;
 pub(super) mod scope;
+#[cfg(feature = "client")]
+pub(super) mod setup;
 #[cfg(feature = "client")]
 pub(super) mod target;
 
@@ -91,7 +94,7 @@ impl CliCommand {
     }
 }
 
-/// Returns every subcommand with the settings that it reads, in the order of the help.
+/// Returns every subcommand with the settings that it reads. `groups.rs` orders them for the help.
 pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
     let mut all = Vec::new();
     #[cfg(feature = "client")]
@@ -104,6 +107,7 @@ pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
         all.push((generate::command(), SettingScope::Generate));
     }
     all.extend([
+        (serve(), SettingScope::Server),
         (check_config(), SettingScope::Server),
         (backup(), SettingScope::Backup),
         (dead_letters::command(), SettingScope::DeadLetters),
@@ -112,7 +116,15 @@ pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
     all.into_iter()
 }
 
+/// The subcommand that means the same as none.
+pub(super) const SERVE: &str = "serve";
 const CHECK_CONFIG: &str = "check-config";
+
+fn serve() -> Command {
+    Command::new(SERVE)
+        .about("Run the relay, as aep-relay does without a command")
+        .after_help("Examples:\n  aep-relay serve\n  aep-relay serve --history --port 9000")
+}
 
 fn check_config() -> Command {
     Command::new(CHECK_CONFIG)

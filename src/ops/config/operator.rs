@@ -102,7 +102,7 @@ pub(super) fn commands() -> [Command; 9] {
             .args([find(), kind(), limit()])
             .arg(flag("behind", "List only connections with queued data, largest queue first (at most 1000)")),
         command("slow", "List consumers disconnected for reading too slowly", "--limit 20").args([find(), limit()]),
-        command("sessions", "List the sessions kept for replay, most recently active first", "--limit 20")
+        command("sessions", "List the sessions held in memory, most recently active first", "--limit 20")
             .args([find(), limit()]),
         command("disconnect", "Close streams and WebSockets so that clients reconnect", "--kind sse --limit 100")
             .args([id.help("Connection id, as listed by `aep-relay connections`"), find(), kind(), limit()])

@@ -3,6 +3,8 @@
 //! Rows are in help order. The variable's name follows from the flag (`--max-body`, `AEP_MAX_BODY`). Flags are taken as
 //! text, so that flags and variables get the same errors. The last value of a repeated flag counts.
 //!
+//! `docs/reference/settings.md` is generated from this table by `table/page_tests.rs`.
+//!
 //! A [`SettingKind::Memory`] row must come after any other `Memory` row that its minimum depends on.
 
 pub(super) mod clients;
@@ -12,6 +14,8 @@ mod devices;
 #[cfg(feature = "client")]
 mod example;
 pub(super) mod history;
+#[cfg(test)]
+mod page_tests;
 mod sessions;
 pub(super) mod tls;
 
@@ -96,7 +100,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "host",
         heading: "Listening",
-        help: "IP address or host name to listen on",
+        help: "IP address or host name to listen on. A name is resolved at startup, preferring IPv4",
         default: Some("default 127.0.0.1"),
         reloadable: false,
         kind: SettingKind::Custom("ADDRESS"),
@@ -104,7 +108,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "port",
         heading: "Listening",
-        help: "Port to listen on; 0 picks a free port. Ignored when a systemd socket unit provides the port",
+        help: "Port to listen on; 0 picks a free port. A systemd socket unit overrides the address and port",
         default: Some("default 8787"),
         reloadable: false,
         kind: SettingKind::Custom("PORT"),
@@ -120,7 +124,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "cores",
         heading: "Listening",
-        help: "Number of event-loop threads, 1 to 64",
+        help: "Number of event-loop threads (cores), 1 to 64",
         default: Some("default: the available CPUs"),
         reloadable: false,
         kind: SettingKind::Custom("COUNT"),
@@ -128,7 +132,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "session-affinity",
         heading: "Listening",
-        help: "Move a connection that uses one session to the thread that holds that session, which saves CPU time",
+        help: "Save CPU time by moving up to four connections per session to that session's core. Has no effect in a \
+               cluster",
         default: None,
         reloadable: true,
         kind: SettingKind::Switch { field: |limits| &mut limits.core.session_affinity },
@@ -136,7 +141,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "io-uring",
         heading: "Listening",
-        help: "Use io_uring to write to many connections with one system call: auto, on or off. With auto, the relay uses io_uring if it is available and no seccomp filter is active",
+        help: "Batch socket writes with io_uring (Linux 6.1 or later): auto, on or off. auto avoids io_uring under a \
+               seccomp filter, which could kill the process",
         default: Some("default auto"),
         reloadable: false,
         kind: SettingKind::Custom("MODE"),
@@ -144,7 +150,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-connections",
         heading: "Listening",
-        help: "Maximum open connections. Further clients get 503",
+        help: "Maximum open connections. Further clients get 503, except on /healthz and /metrics",
         default: Some("default: 100000, scaled with --memory, or fewer if the open-file limit requires it"),
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.connections_max, max: limits::CONNECTIONS_MAX },
@@ -160,7 +166,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "origins",
         heading: "Access",
-        help: "Browser origins allowed to use the relay: *, or a comma-separated list such as https://a.example,http://localhost:3000",
+        help: "Browser origins allowed to use the relay: *, or a comma-separated list such as \
+               https://a.example,http://localhost:3000. Others get 403",
         default: Some("default *"),
         reloadable: true,
         kind: SettingKind::Custom("ORIGINS"),
@@ -176,7 +183,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer",
         heading: "Replay",
-        help: "Events kept per session for replay. When a session has more, its earliest event in sequence order is evicted",
+        help: "Events kept per session for replay. The earliest by epoch and sequence number is evicted first",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { field: |limits| &mut limits.buffer_events_max, max: COUNT_MAX },
@@ -192,8 +199,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer-bytes",
         heading: "Replay",
-        help: "Total memory for replay buffers. Each core needs at least four times --max-body. If the default is too \
-               small for that, the relay raises it",
+        help: "Memory for replay buffers, at least four times --max-body per core. When it is full, the least \
+               recently written sessions are evicted",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -205,7 +212,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-from",
         heading: "Replay",
-        help: "Maximum sessions that one subscription can ask to resume. A request with more is refused",
+        help: "Maximum sessions that one subscription can resume. Longer lists are refused",
         default: Some("default: --max-sessions"),
         reloadable: true,
         kind: SettingKind::CountLike {
@@ -216,7 +223,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "validate",
         heading: "Requests",
-        help: "How activity events are validated: compatible accepts what the reference relay accepts, strict enforces the specification",
+        help: "Validation of activity events: compatible accepts what the reference relay accepts, strict enforces \
+               the specification",
         default: Some("default compatible"),
         reloadable: true,
         kind: SettingKind::Custom("MODE"),
@@ -224,7 +232,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-body",
         heading: "Requests",
-        help: "Maximum size of a POST body or WebSocket message, up to 1 GiB. Larger ones get 413 or close code 1009",
+        help: "Maximum size of a decompressed POST body or WebSocket message, up to 1 GiB. Larger ones get 413 or \
+               close code 1009",
         default: None,
         reloadable: true,
         kind: SettingKind::Bytes { field: |limits| &mut limits.body_bytes_max, max: limits::MESSAGE_BYTES_MAX },
@@ -240,7 +249,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "head-bytes",
         heading: "Requests",
-        help: "Maximum size of the request line and headers. Larger requests get 431 or 414",
+        help: "Maximum size of the request line and headers. Larger requests get 414 or 431. More than 100 headers \
+               get 431",
         default: None,
         reloadable: true,
         kind: SettingKind::Bytes { field: |limits| &mut limits.head_bytes_max, max: HEAD_BYTES_MAX },
@@ -248,7 +258,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "head-time",
         heading: "Requests",
-        help: "Timeout for receiving the request headers, from their first byte. Slower requests get 408. Also the timeout of a TLS handshake",
+        help: "Timeout for a TLS handshake, and for request headers from their first byte. Slower requests get 408",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { field: |limits| &mut limits.head_time, range: DURATION_RANGE },
@@ -256,8 +266,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "body-time",
         heading: "Requests",
-        help: "Time allowed for receiving a request body or WebSocket message. A client that takes longer must keep \
-               sending at least 1 KiB/s, or it gets 408 or close code 1008",
+        help: "Time allowed for receiving a body or WebSocket message. After it, a client that sends under 1 KiB/s \
+               gets 408 or close code 1008",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { field: |limits| &mut limits.body_time, range: DURATION_RANGE },
@@ -289,7 +299,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "compressors",
         heading: "Streams and WebSockets",
-        help: "Maximum subscriptions per core that are compressed with history. Consumers with the same subscription count once",
+        help: "Maximum distinct subscriptions per core that get a shared compressor. Other subscriptions compress \
+               less well",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.core.compressors_max, max: 4096 },
@@ -308,7 +319,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "hello-time",
         heading: "Streams and WebSockets",
-        help: "Close a WebSocket whose client does not send its first message (hello) within this time",
+        help: "Timeout for a WebSocket client's first message (hello)",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { field: |limits| &mut limits.hello_time, range: DURATION_RANGE },
@@ -324,7 +335,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-subscriptions",
         heading: "Streams and WebSockets",
-        help: "Maximum subscriptions per WebSocket. Further subscriptions are refused",
+        help: "Maximum subscriptions per WebSocket. Further ones are refused",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { field: |limits| &mut limits.subscriptions_per_connection_max, max: COUNT_MAX },
@@ -332,7 +343,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-claims",
         heading: "Streams and WebSockets",
-        help: "Maximum sessions for which one agent's WebSocket receives commands. An agent that publishes to more sessions stops receiving commands for its oldest session",
+        help: "Maximum sessions for which one agent's WebSocket receives commands. Above it, the oldest claim is \
+               dropped",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { field: |limits| &mut limits.claims_per_connection_max, max: COUNT_MAX },
@@ -340,7 +352,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-scalars",
         heading: "Streams and WebSockets",
-        help: "Maximum number of values in one filter. Larger filters are refused",
+        help: "Maximum values in one filter. Larger filters are refused",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { field: |limits| &mut limits.filter_scalars_max, max: COUNT_MAX },
@@ -348,7 +360,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "memory",
         heading: "Memory",
-        help: "Total memory budget. Memory and connection limits that you have not set are reduced to fit it. From 16 GiB, they grow with it",
+        help: "Total memory budget. Memory and connection limits that you have not set are scaled to fit it",
         default: Some("default: 75% of the smallest of RAM, the cgroup limit and ulimit -v"),
         reloadable: false,
         kind: SettingKind::Custom("BYTES"),
@@ -356,15 +368,18 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "queue-bytes",
         heading: "Memory",
-        help: "Maximum bytes queued for one connection. When a consumer's queue is nearly full, the relay drops its debug and info events. If a more severe event does not fit, the relay disconnects the consumer",
-        default: Some("default: the maximum message size plus 64 KiB, which is also the smallest allowed value"),
+        help: "Maximum bytes queued for one connection. When its queue is full, a consumer with a cursor catches up \
+               from retained events. Other consumers lose debug and info events, and are disconnected if a more \
+               severe event does not fit",
+        default: Some("default: the minimum, which is the largest message plus 64 KiB"),
         reloadable: false,
         kind: SettingKind::Memory { field: |limits| &mut limits.write_queue_bytes_max, min: LARGEST, why: LARGEST_WHY },
     },
     SettingRow {
         flag: "backlog-bytes",
         heading: "Memory",
-        help: "Maximum total bytes queued for slow consumers. Above it, the consumers with the largest and most stalled backlogs are disconnected",
+        help: "Maximum total bytes queued for slow consumers. Above it, those with the largest and most stalled \
+               backlogs are disconnected",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -384,7 +399,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "receive-bytes",
         heading: "Memory",
-        help: "Total memory for partly received requests and messages. Above it, senders wait and eventually get 503 or close code 1013",
+        help: "Memory for partly received requests and messages. When it is full, uploads over 16 KiB wait up to \
+               --body-time, then get 503 or close code 1013",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -396,9 +412,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "subscription-bytes",
         heading: "Memory",
-        help: "Total memory for subscriptions, WebSocket hello messages and command routing. When it is full, new \
-               subscriptions and large hello messages are refused, and agents can stop receiving commands for \
-               their older sessions",
+        help: "Memory for subscriptions, hello messages and command routing. When it is full, new subscriptions and \
+               hello messages over 1 KiB are refused, and agents can stop receiving commands for older sessions",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -410,7 +425,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "config",
         heading: "Operation",
-        help: "TOML configuration file, with the flag names as keys. Flags and environment variables override it",
+        help: "TOML configuration file, with the flag names as keys",
         default: Some("default: none"),
         reloadable: false,
         kind: SettingKind::Custom("FILE"),
@@ -418,7 +433,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "reload-socket",
         heading: "Operation",
-        help: "Unix socket through which `aep-relay reload` can ask for a reload and learn its result, without the admin listener",
+        help: "Unix socket on which `aep-relay reload --socket` requests a reload. Only the relay's user and root can \
+               connect. An embedded relay ignores it",
         default: Some("default: none"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
@@ -426,7 +442,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "drain-time",
         heading: "Operation",
-        help: "Timeout for a graceful shutdown (drain). If it takes longer, the relay exits with status 1",
+        help: "Timeout for a graceful shutdown (drain), after which the relay exits with status 1. Clients get one \
+               more second to confirm the close",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { field: |limits| &mut limits.drain_time, range: DURATION_RANGE },
@@ -434,7 +451,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "drain-delay",
         heading: "Operation",
-        help: "At shutdown, keep the port open for this long while /readyz fails, so that load balancers can react",
+        help: "At shutdown, keep serving this long while /readyz fails, so that load balancers can react",
         default: None,
         kind: SettingKind::Seconds { field: |limits| &mut limits.core.drain_delay, range: DURATION_OR_ZERO_RANGE },
         reloadable: false,
@@ -450,7 +467,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "retry-spread",
         heading: "Operation",
-        help: "When an operator or a gradual shutdown disconnects a client, the relay asks the client to wait before reconnecting. The wait is 0.5 s plus a random time up to this value",
+        help: "Clients disconnected by an operator or a gradual shutdown are asked to wait 0.5 s plus a random time \
+               up to this value. Consumers with a cursor are asked at every shutdown",
         default: None,
         kind: SettingKind::Seconds { field: |limits| &mut limits.retry_spread, range: DURATION_RANGE },
         reloadable: false,
@@ -458,7 +476,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "snapshot",
         heading: "Operation",
-        help: "Save the replay buffers to this file at shutdown and restore them at startup",
+        help: "Save the replay buffers to this file (mode 0600) at shutdown and restore them at startup",
         default: Some("default: none"),
         kind: SettingKind::Custom("PATH"),
         reloadable: false,
@@ -482,7 +500,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "log",
         heading: "Operation",
-        help: "Log level (error, warn, info, debug, trace or off), or a filter such as info,aep_relay::engine=debug",
+        help: "Log level (error, warn, info, debug, trace or off), or a filter such as warn,aep_relay::engine=debug. \
+               A filter's default level is info",
         default: Some("default info"),
         reloadable: true,
         kind: SettingKind::Custom("FILTER"),
@@ -490,7 +509,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "log-format",
         heading: "Operation",
-        help: "Log format: text, or json for one object per line",
+        help: "Log format: text, or json for one object per line. NO_COLOR turns off colours on a terminal",
         default: Some("default text"),
         kind: SettingKind::Custom("FORMAT"),
         reloadable: false,
@@ -498,7 +517,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "admin",
         heading: "Admin listener",
-        help: "Serve the admin page and API at PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH",
+        help: "Serve the admin page and API at PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH (mode 0600)",
         default: Some("default: disabled"),
         kind: SettingKind::Custom("ADDRESS"),
         reloadable: false,
@@ -514,7 +533,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "admin-hosts",
         heading: "Admin listener",
-        help: "Host headers that the admin listener allows besides its address and localhost: comma-separated names or addresses without ports",
+        help: "Comma-separated Host names that the admin listener allows besides localhost and its IP addresses. \
+               Others get 421",
         default: Some("default: none"),
         kind: SettingKind::Custom("HOSTS"),
         reloadable: false,
@@ -530,7 +550,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "admin-connections",
         heading: "Admin listener",
-        help: "Maximum connections to the admin listener, counted separately from client connections",
+        help: "Maximum admin connections, counted separately from client connections",
         default: Some("default 64"),
         kind: SettingKind::Custom("COUNT"),
         reloadable: false,
@@ -558,7 +578,7 @@ impl SettingRow {
         }
     }
 
-    fn default_text(&self) -> String {
+    pub(super) fn default_text(&self) -> String {
         let default = || format!("default {}", self.value_in(&mut AllLimits::default()).unwrap_or_default());
         self.default.map_or_else(default, str::to_owned)
     }

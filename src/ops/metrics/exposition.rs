@@ -18,15 +18,13 @@ use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
 use crate::ops::log;
 use crate::ops::principals::{UsageMeasure, top};
 
-/// Each metric by principal has series for at most this many, those with the highest values.
+/// Each metric by principal has series for at most this many, those with the highest values. The help texts name it.
 const PRINCIPALS_MAX: usize = 10;
 /// The name, help and value of each gauge by principal.
 const PRINCIPAL_GAUGES: [(&str, &str, UsageMeasure); 3] = [
-    ("principal_sessions", "Sessions in memory, for the principals with the most.", |report| report.sessions),
-    ("principal_buffer_bytes", "Replay buffer bytes, for the principals with the most.", |report| report.buffer_bytes),
-    ("principal_history_bytes", "Stored history bytes, for the principals with the most.", |report| {
-        report.history_bytes
-    }),
+    ("principal_sessions", "Sessions in memory, for the top 10 principals.", |report| report.sessions),
+    ("principal_buffer_bytes", "Replay buffer bytes, for the top 10 principals.", |report| report.buffer_bytes),
+    ("principal_history_bytes", "Stored history bytes, for the top 10 principals.", |report| report.history_bytes),
 ];
 
 /// A released row, and the row of the feature metrics whose series are reported under its name.
@@ -137,7 +135,7 @@ impl Collector for RelayCollector {
         encoder
             .encode_descriptor(
                 "build_info",
-                "Version and commit of the relay, as labels. Always 1.",
+                "Version and commit of the relay. Always 1. AEP_COMMIT sets the commit at build time.",
                 None,
                 MetricType::Gauge,
             )?
@@ -196,7 +194,7 @@ fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> 
             metric.encode_family(&[("principal", &*report.principal)])?.encode_gauge(&measure(report))?;
         }
     }
-    let help = "Bytes published with scoped tokens, for the principals with the most.";
+    let help = "Bytes published with scoped tokens, for the top 10 principals.";
     let mut metric = encoder.encode_descriptor("principal_published_bytes", help, None, MetricType::Counter)?;
     for report in top(&mut reports, |report| report.bytes, PRINCIPALS_MAX) {
         metric

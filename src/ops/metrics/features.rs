@@ -16,24 +16,24 @@ table! {
     compression_input_bytes: Counter,
     /// Bytes produced for connections that use compression.
     compression_output_bytes: Counter,
-    /// Shared compressors in use.
+    /// Shared compressors in use, at most AEP_COMPRESSORS per core.
     compressors: Gauge,
-    /// Kernel memory held by output that peers have not acknowledged, in sockets that hold at least 8 KiB.
+    /// Kernel memory held by unacknowledged output, in sockets with at least 8 KiB. Measured about once a second.
     socket_bytes: Gauge,
-    /// Connections that have moved to the core that owns their session.
+    /// Connections that AEP_SESSION_AFFINITY moved to their session's core.
     connections_moved: Counter,
 
     /// Responses on the routes that have a `RouteLabel`. They are reported as further series of `requests`.
     route_requests: Counters<(routes::RouteLabel, StatusClass)>,
 
-    /// Requests whose scoped token or JWT was refused, by reason.
+    /// Requests whose scoped token or JWT was refused. The reason unavailable counts 503 responses.
     tokens_refused: Counters<refusals::TokenRefusal>,
     /// Configured JWT issuers for which the relay has no verification key.
     jwt_issuers_without_keys: Gauge,
     /// Changed or missing certificate, key and token files that the relay cannot use. It keeps their previous content.
     unusable_files: Gauge,
 
-    /// Sessions that the session limit evicted although they had got an event in the last minute.
+    /// Sessions that AEP_MAX_SESSIONS evicted within about a minute of an event. Not counted with AEP_HISTORY.
     active_sessions_evicted: Counter,
 
     /// Sessions that were erased on request.
@@ -43,31 +43,31 @@ table! {
     history_events: Counter,
     /// Events that were refused because the stored history could not be written.
     history_events_refused: Counter,
-    /// Events removed from the stored history, by reason.
+    /// Events removed from the stored history.
     history_events_removed: Counters<removals::RemovalReason>,
-    /// Bytes of the events removed from the stored history, by reason.
+    /// Bytes of JSON removed from the stored history.
     history_removed_bytes: Counters<removals::RemovalReason>,
     /// Failed attempts to write the stored history.
     history_write_errors: Counter,
     /// Pages of replays and history requests that were read from the stored history.
     history_pages: Counter,
-    /// Pages that could not be read from the stored history.
+    /// Reads of the stored history that failed or met a damaged event.
     history_read_errors: Counter,
     /// Size of history.db, without its write-ahead log.
     history_bytes: Gauge,
-    /// How far back the stored history certainly reaches, in seconds.
+    /// How far back every principal's stored history reaches. It stays below AEP_HISTORY_AGE if the size limit is hit.
     history_span_seconds: Gauge,
 
-    /// Posted events that were rejected because every matching tracked subscription was full.
+    /// Events rejected because every matching tracked subscription was full. Producers must post them again.
     session_queue_full: Counter,
-    /// Age of the oldest task that waits for a worker in any work queue, or 0 if none waits.
+    /// Age of the oldest task waiting in any work queue, or 0. A retry's age counts from its previous attempt.
     session_oldest_waiting_seconds: AgeGauge,
 
-    /// 1 for the role that this relay has on its store's lease. Both values are 0 on a relay without a lease.
+    /// 1 for this relay's failover role. Both values are 0 on a relay without a lease.
     lease_role: Gauges<roles::LeaseRole>,
-    /// Seconds left on the active relay's lease. 0 if no relay is active, or if the last check failed.
+    /// Time left on the lease at the last check. 0 if it is free, its holder is loading, or the check failed.
     lease_remaining_seconds: Gauge,
-    /// Times that this relay became the active one.
+    /// Times that this relay took the lease.
     lease_takeovers: Counter,
     /// Times that this relay lost the lease other than by shutting down.
     lease_losses: Counter,

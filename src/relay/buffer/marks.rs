@@ -1,4 +1,5 @@
-//! A session's admission and eviction watermarks, used to detect gaps on resume (docs/protocol-activity.md §3).
+//! A session's admission and eviction watermarks, used to detect gaps on resume
+//! (docs/reference/protocol-activity.md §3).
 //!
 //! [`Marks`] outlive an evicted session in its tombstone, and are restored if the session is recreated.
 //!

@@ -1,4 +1,5 @@
-//! The replay buffer of one session: admission, deduplication, eviction and resume (docs/protocol-activity.md §3).
+//! The replay buffer of one session: admission, deduplication, eviction and resume
+//! (docs/reference/protocol-activity.md §3).
 //!
 //! A [`SessionBuffer`] belongs to the core that owns the session. Its event bytes and indexes count against that core's
 //! [`SegmentPool`]. [`SessionBuffer::close`] frees both and returns the session's [`Marks`].

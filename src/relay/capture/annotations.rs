@@ -1,4 +1,4 @@
-//! The sensitive payload fields of each registered event type (docs/protocol-activity.md §5).
+//! The sensitive payload fields of each registered event type (docs/reference/protocol-activity.md §5).
 //!
 //! A path joins member names with dots; `[]` means each item of an array. Unlisted fields are of level `metadata`. An
 //! unlisted type loses its whole payload when it is lowered.

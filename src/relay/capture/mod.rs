@@ -1,4 +1,5 @@
-//! Removes sensitive content from events that exceed a subscription's capture ceiling (docs/protocol-activity.md §5).
+//! Removes sensitive content from events that exceed a subscription's capture ceiling
+//! (docs/reference/protocol-activity.md §5).
 //!
 //! [`lower`] edits the event's text without building a tree or parsing numbers, so the bytes it keeps cannot change.
 //! The result is a valid event. Its level is `none` or `metadata`, because a relay cannot guarantee that text is

@@ -1,4 +1,4 @@
-//! Decides whether each payload member is kept, removed or replaced (docs/protocol-activity.md §5).
+//! Decides whether each payload member is kept, removed or replaced (docs/reference/protocol-activity.md §5).
 //!
 //! The traversal's only state is the path prefix, which all remaining candidate fields share.
 //!

@@ -1,4 +1,4 @@
-//! Types for the envelope's attributes (docs/protocol-activity.md §2).
+//! Types for the envelope's attributes (docs/reference/protocol-activity.md §2).
 
 use std::fmt;
 use std::str::FromStr;

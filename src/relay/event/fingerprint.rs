@@ -1,4 +1,5 @@
-//! Event identity for deduplication: a keyed 128-bit SipHash-1-3 of `source` and `id` (docs/protocol-activity.md §3).
+//! Event identity for deduplication: a keyed 128-bit SipHash-1-3 of `source` and `id`
+//! (docs/reference/protocol-activity.md §3).
 //!
 //! The key is random and private to the process, so a client cannot craft a collision that gets an event dropped as a
 //! duplicate. At 128 bits, accidental collisions are negligible.

@@ -1,4 +1,4 @@
-//! Syntax checks for event types, traceparents and extension attribute names (docs/protocol-activity.md §2).
+//! Syntax checks for event types, traceparents and extension attribute names (docs/reference/protocol-activity.md §2).
 
 use super::attribute::Scope;
 

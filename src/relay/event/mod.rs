@@ -1,4 +1,4 @@
-//! Parsing and validation of activity events (docs/protocol-activity.md §2).
+//! Parsing and validation of activity events (docs/reference/protocol-activity.md §2).
 //!
 //! A [`Parser`] returns an [`Event`] that borrows the input. A [`Batch`] holds copies of events for sending to their
 //! owner core. Both keep the bytes to deliver (`raw`) and store attributes as spans: into `raw`, or into `text` if the
@@ -19,7 +19,7 @@ mod grammar;
 pub(super) mod loose;
 mod parser;
 
-use crate::wire::{json, rfc3339};
+use crate::wire::{json, timestamp};
 
 pub use attribute::{ATTRIBUTES, Attribute, Capture, Position, Scalar, Scope, Severity, UnknownLevel};
 pub use batch::Batch;
@@ -27,6 +27,10 @@ pub use fingerprint::Fingerprinter;
 pub use grammar::is_extension_name;
 pub(super) use parser::survives_lowering;
 pub use parser::{EventFault, Parser, SlicedParse};
+
+/// The time of an event whose `time` is not a timestamp. It precedes the year 0, so a range of times can exclude it.
+/// `history.db` stores this value.
+pub(super) const NO_TIME_MS: i64 = -(1 << 46);
 
 /// A byte range in an event's `raw` or `text`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -210,11 +214,11 @@ impl<'a> Event<'a> {
         self.meta.seq.map(|seq| Position { epoch: self.meta.epoch, seq })
     }
 
-    /// Returns `time` in milliseconds since 1970, or 0 if it is missing or invalid. This searches the JSON text.
+    /// Returns `time` in milliseconds since 1970, or [`NO_TIME_MS`]. This searches the JSON text.
     pub(crate) fn time_ms(&self) -> i64 {
         let event = json::Value { kind: json::Kind::Object, text: self.raw, start: 0 };
         let time = event.member("time").and_then(json::Value::string);
-        time.and_then(|time| rfc3339::unix_ms(&time)).unwrap_or(0)
+        time.and_then(|time| timestamp::unix_ms(&time)).unwrap_or(NO_TIME_MS)
     }
 
     /// Returns `severity`, `info` by default.

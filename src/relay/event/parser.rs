@@ -1,4 +1,5 @@
-//! The event parser: one strict JSON scan, then validation of the top-level members (docs/protocol-activity.md §2).
+//! The event parser: one strict JSON scan, then validation of the top-level members
+//! (docs/reference/protocol-activity.md §2).
 //!
 //! Each core reuses its parser's buffers, so parsing normally allocates nothing.
 //!
@@ -44,6 +45,13 @@ pub enum EventFault {
         /// The event's `id`, if it has exactly one and that is valid.
         id: Option<String>,
     },
+}
+
+impl EventFault {
+    /// Returns the JSON error, if that is the cause.
+    pub(in crate::relay) fn json(&self) -> Option<&JsonFault> {
+        if let Self::Json(fault) = self { Some(fault) } else { None }
+    }
 }
 
 impl fmt::Display for EventFault {

@@ -1,4 +1,4 @@
-//! The `publish`, `read`, `command` and `erase` grants of a scoped token (`docs/security.md`).
+//! The `publish`, `read`, `command` and `erase` grants of a scoped token (`docs/guide/security.md`).
 //!
 //! Read grants become part of a subscription's [`Filter`]. Live delivery and replay therefore enforce them wherever
 //! they match events, and consumers with equal filters and grants share a delivery class.

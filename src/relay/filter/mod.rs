@@ -1,4 +1,5 @@
-//! Subscription filters (`attr-match`), parsed once and matched without allocating (docs/protocol-activity.md §8).
+//! Subscription filters (`attr-match`), parsed once and matched without allocating
+//! (docs/reference/protocol-activity.md §8).
 //!
 //! A [`Filter`] is canonical, so equivalent filters compare and hash as equal and can be interned:
 //! - Any-of lists are sorted and have no duplicates.

@@ -1,4 +1,4 @@
-//! Parses JSON into a canonical [`Filter`] (docs/protocol-activity.md §8).
+//! Parses JSON into a canonical [`Filter`] (docs/reference/protocol-activity.md §8).
 //!
 //! Parsing stops at the first error, and keeps at most `scalars_max` values.
 

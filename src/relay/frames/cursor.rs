@@ -1,4 +1,4 @@
-//! The messages of cursor subscriptions, framed for SSE or a WebSocket (`docs/protocol-activity.md` §10).
+//! The messages of cursor subscriptions, framed for SSE or a WebSocket (`docs/reference/protocol-activity.md` §10).
 
 use memchr::memchr2;
 

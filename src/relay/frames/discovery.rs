@@ -1,4 +1,5 @@
-//! The discovery document and the relay's `hello`, which share their capabilities (docs/protocol-activity.md §4, §6.1).
+//! The discovery document and the relay's `hello`, which share their capabilities
+//! (docs/reference/protocol-activity.md §4, §6.1).
 
 /// The relay's agent name in its `hello`.
 const AGENT: &str = "aep-relay";

@@ -1,4 +1,5 @@
-//! Protocol messages other than events: WebSocket frames and SSE comments (docs/protocol-activity.md §4, §6, §9).
+//! Protocol messages other than events: WebSocket frames and SSE comments
+//! (docs/reference/protocol-activity.md §4, §6, §9).
 //!
 //! Encoders return bytes that are framed and ready to send.
 

@@ -428,8 +428,7 @@ impl ParsingPost {
             }
             Some(lines) if lines > events_max => {
                 self.excess_count = Some(lines);
-                let detail = format!("AEP_MAX_BATCH: more than {events_max} events in one batch; split the batch");
-                Err(Refusal::new(Code::TooManyEvents, detail))
+                Err(Refusal::new(Code::TooManyEvents, self.lines.explain_excess(events_max)))
             }
             Some(_) => Ok(true),
         }
@@ -485,7 +484,7 @@ impl ParsingPost {
                 }
                 Err(EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, .. })) => {}
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
-                Err(fault) => return Err(refusal_of(&fault, number)),
+                Err(fault) => return Err(refusal_of(&fault, &self.lines, number)),
             }
             self.large = None;
             self.lines.advance();
@@ -519,12 +518,13 @@ fn is_unicode_blank(line: &[u8]) -> bool {
 
 const BLANK: EventFault = EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, at: 0 });
 
-fn refusal_of(fault: &EventFault, line: u64) -> Refusal<Code> {
+#[cold]
+fn refusal_of(fault: &EventFault, lines: &BodyLines, line: u64) -> Refusal<Code> {
     let code = match fault {
         EventFault::Json(_) => Code::InvalidJson,
         EventFault::NotAnObject | EventFault::Undotted | EventFault::Invalid { .. } => Code::InvalidEvent,
     };
-    Refusal { line: Some(line), ..Refusal::new(code, fault.to_string()) }
+    Refusal { line: Some(line), ..Refusal::new(code, lines.explain(fault, fault.json())) }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::limits::CONNECTION_BYTES;
 use crate::ops::auth::AUDIT_TARGET;
 use crate::ops::metrics::{CommandOutcome, RejectionCode};
 use crate::protocol::binding::Binding;
+use crate::protocol::body::BatchMistake;
 use crate::protocol::moment::milliseconds;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
@@ -375,10 +376,14 @@ fn invalid_message(fault: &EventFault, text: &[u8], is_small: bool) -> (Code, Ve
         EventFault::Undotted => (None, Code::InvalidEvent),
         EventFault::Invalid { id, .. } => (id.as_deref(), Code::InvalidEvent),
     };
+    let detail = match BatchMistake::in_event(text, fault.json()) {
+        Some(_) => format!("{fault}; send exactly one event per WebSocket message"),
+        None => fault.to_string(),
+    };
     // An id that is itself invalid is repeated as it was sent.
     let error = match (id.is_none() && is_small).then(|| json::scan(text)) {
-        Some(Ok(event)) => message::error_about("cause", &message::request_id(event.root), code, &fault.to_string()),
-        _ => message::event_error(id, code, &fault.to_string()),
+        Some(Ok(event)) => message::error_about("cause", &message::request_id(event.root), code, &detail),
+        _ => message::event_error(id, code, &detail),
     };
     (code, error)
 }

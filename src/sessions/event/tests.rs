@@ -268,7 +268,10 @@ fn weight_includes_unescaped_strings() {
 /// Reads one of the protocol's public fixtures, if `AEP_TEST_SESSIONS` is set.
 fn data(name: &str) -> Option<String> {
     let Some(directory) = std::env::var_os("AEP_TEST_SESSIONS").filter(|value| !value.is_empty()) else {
-        crate::skip::skip("the session transport fixtures", "set AEP_TEST_SESSIONS; see docs/contributing.md");
+        crate::skip::skip(
+            "the session transport fixtures",
+            "set AEP_TEST_SESSIONS; see docs/contributing/development.md",
+        );
         return None;
     };
     let path = PathBuf::from(directory).join(name);

@@ -121,7 +121,7 @@ pub(super) fn worker_name(event: &SessionEvent) -> Option<Cow<'_, str>> {
 /// Parses a nack's error. Its strings are truncated, because it is kept with the delivery.
 fn nack(error: Option<Value<'_>>) -> Nack {
     let text = |name, most: usize| {
-        let text = error.and_then(|error| error.present(name)).and_then(Value::string);
+        let text = error.and_then(|error| error.present(name)).and_then(Value::string_lossy);
         text.map(|text| text[..text.floor_char_boundary(most)].to_owned())
     };
     let retryable = error.and_then(|error| error.member("retryable")).is_none_or(|value| value.kind != Kind::False);

@@ -1,4 +1,4 @@
-//! `history.db`: the activity relay's stored events (`docs/history.md`).
+//! `history.db`: the activity relay's stored events (`docs/guide/durability.md`).
 //!
 //! Events are appended in order of arrival to *segments*, which are tables that expire whole or are replaced by a
 //! thinner copy (`thinning.rs`). Three indexes lead to them: by session and position (`blocks.rs`), by arrival

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use crate::wire::digits::push_decimal;
 
+use super::text::unescape_lossy;
 use super::{Kind, Value, unescape, write_string};
 
 impl<'a> Value<'a> {
@@ -23,6 +24,13 @@ impl<'a> Value<'a> {
     #[must_use]
     pub fn string(self) -> Option<Cow<'a, str>> {
         unescape(self.raw_string()?).ok()
+    }
+
+    /// Returns an unescaped string for people to read, or `None` for any other type. A lone surrogate, which is left
+    /// when a client cuts a text inside an emoji, becomes U+FFFD. Different strings can give the same result, so use
+    /// [`Value::string`] for identifiers.
+    pub(crate) fn string_lossy(self) -> Option<Cow<'a, str>> {
+        self.raw_string().map(unescape_lossy)
     }
 }
 

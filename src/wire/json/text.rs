@@ -173,6 +173,25 @@ pub fn unescape(raw: &str) -> Result<Cow<'_, str>, LoneSurrogate> {
 /// # Errors
 /// As for [`unescape`]. `out` may then hold partial output.
 pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
+    unescape_until_lone_surrogate(raw, out).map_or(Ok(()), |_| Err(LoneSurrogate))
+}
+
+/// Unescapes like [`unescape`], but replaces each lone surrogate with U+FFFD.
+pub(super) fn unescape_lossy(raw: &str) -> Cow<'_, str> {
+    if memchr(b'\\', raw.as_bytes()).is_none() {
+        return Cow::Borrowed(raw);
+    }
+    let (mut text, mut rest) = (String::with_capacity(raw.len()), raw);
+    while let Some(after) = unescape_until_lone_surrogate(rest, &mut text) {
+        text.push(char::REPLACEMENT_CHARACTER);
+        rest = after;
+    }
+    Cow::Owned(text)
+}
+
+/// Appends the unescaped text to `out`. Stops at a lone surrogate, and returns the text after it.
+#[inline]
+fn unescape_until_lone_surrogate<'a>(raw: &'a str, out: &mut String) -> Option<&'a str> {
     let mut rest = raw;
     while let Some((plain, escape)) = rest.split_once('\\') {
         out.push_str(plain);
@@ -184,7 +203,10 @@ pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
             Some('r') => '\r',
             Some('t') => '\t',
             Some('u') => {
-                let (character, after) = code_point(characters.as_str())?;
+                let digits = characters.as_str();
+                let Ok((character, after)) = code_point(digits) else {
+                    return Some(digits.get(4..).unwrap_or_default());
+                };
                 out.push(character);
                 rest = after;
                 continue;
@@ -197,7 +219,7 @@ pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
         rest = characters.as_str();
     }
     out.push_str(rest);
-    Ok(())
+    None
 }
 
 /// Decodes a `\u` escape or surrogate pair from its first digit. Returns the character and the remaining text.

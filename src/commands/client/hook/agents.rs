@@ -54,8 +54,18 @@ pub(super) fn installed_hooks(agent: CodingAgent) -> Vec<&'static str> {
     }
 }
 
+/// Returns the name of the command that starts the agent.
+pub(in crate::commands::client) const fn program_name(agent: CodingAgent) -> &'static str {
+    match agent {
+        CodingAgent::ClaudeCode => "claude",
+        CodingAgent::Codex => "codex",
+        CodingAgent::QwenCode => "qwen",
+        CodingAgent::GeminiCli => "gemini",
+    }
+}
+
 /// Returns the file in which the agent looks for the user's hooks.
-pub(super) fn settings_path(agent: CodingAgent) -> HookResult<PathBuf> {
+pub(in crate::commands::client) fn settings_path(agent: CodingAgent) -> HookResult<PathBuf> {
     Ok(match agent {
         CodingAgent::ClaudeCode => user_directory("CLAUDE_CONFIG_DIR", ".claude")?.join("settings.json"),
         CodingAgent::Codex => user_directory("CODEX_HOME", ".codex")?.join("hooks.json"),
@@ -74,7 +84,7 @@ pub(super) fn timeout_setting(agent: CodingAgent, time: Duration) -> u64 {
 }
 
 /// Returns the last step of an installation.
-pub(super) const fn start_advice(agent: CodingAgent) -> &'static str {
+pub(in crate::commands::client) const fn start_advice(agent: CodingAgent) -> &'static str {
     match agent {
         CodingAgent::ClaudeCode => "Start a new claude session. Its /hooks command lists the hooks.",
         CodingAgent::Codex => "Start codex, and trust the hooks when it asks. Until then, `codex exec` skips them.",

@@ -3,9 +3,9 @@
 use serde::Deserialize;
 
 use super::content::ContentFilter;
-use super::mapping::{HookInput, json, text_of};
+use super::mapping::{HookInput, json, prose_of, text_of};
 use super::question::{FormField, elements, is_user_question};
-use crate::commands::client::attributes::attribute_text;
+use crate::commands::client::attributes::{attribute_text, readable_text};
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
 const DENIED: &str = "The user denied this request.";
@@ -29,7 +29,7 @@ pub(super) fn validate(question: &str, answer: Value<'_>, filter: ContentFilter<
     }
     let form: QuestionForm = simd_json::from_slice(&mut question.as_bytes().to_vec()).map_err(|e| e.to_string())?;
     let option = text_of(answer, "option");
-    let text = text_of(answer, "text").filter(|text| !text.trim().is_empty());
+    let text = prose_of(answer, "text").filter(|text| !text.trim().is_empty());
     let single = match (form.fields.as_slice(), answer.present("values")) {
         ([], _) => return permission(option, text, filter),
         (fields, Some(values)) if values.kind == Kind::Object => return form_values(fields, values, filter),
@@ -39,7 +39,7 @@ pub(super) fn validate(question: &str, answer: Value<'_>, filter: ContentFilter<
     };
     // A client that does not know forms can answer one that has a single field.
     let (field, value) = single.ok_or("answer a form with values, an object that has one member per field")?;
-    let chosen = field.choices.iter().find(|choice| choice.label.eq_ignore_ascii_case(value.trim()));
+    let chosen = field.choices.iter().find(|choice| choice.is_named(value.trim()));
     let is_id = field.choices.iter().any(|choice| choice.id == value);
     let value = quoted(chosen.filter(|_| !is_id).map_or(&value, |choice| &choice.id));
     let mut values = ObjectWriter::default();
@@ -92,7 +92,7 @@ fn form_values(fields: &[FormField], values: Value<'_>, filter: ContentFilter<'_
         // Choices, numbers and booleans are metadata. Anything that the user typed is not.
         let shown = items.iter().filter_map(|item| match item.kind {
             Kind::String if !is_choice(field, *item) => {
-                let text = filter.text(&attribute_text(*item))?;
+                let text = filter.text(&readable_text(*item))?;
                 Some(quoted(filter.mask_for_key(&field.id).unwrap_or(&text)))
             }
             _ => Some(item.text.as_bytes().to_vec()),
@@ -144,9 +144,14 @@ pub(super) fn decision(input: &HookInput<'_>, answer: &str) -> Result<String, &'
             decision.raw("updatedInput", &with_answers(arguments, values));
         } else if text_of(answer, "option").as_deref() == Some("allow") {
             decision.string("behavior", "allow");
+            // Claude Code ignores the approval of an interactive tool that comes without its input.
+            if input.is_interactive_tool() {
+                let arguments = input.root.present("tool_input").map_or("{}", |arguments| arguments.text);
+                decision.raw("updatedInput", arguments.as_bytes());
+            }
         } else {
             decision.string("behavior", "deny");
-            decision.string("message", text_of(answer, "text").as_deref().unwrap_or(DENIED));
+            decision.string("message", prose_of(answer, "text").as_deref().unwrap_or(DENIED));
         }
         output.raw("decision", &decision.finish());
     }
@@ -159,14 +164,14 @@ fn with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
     for (question, number) in elements(arguments, "questions").zip(1_usize..) {
         let Some(value) = values.member(&number.to_string()) else { continue };
         let label = |item: Value<'_>| {
-            let text = attribute_text(item);
+            let text = readable_text(item);
             let mut options = elements(question, "options").zip(1_usize..);
             let chosen = options.find(|(_, number)| number.to_string() == text);
-            chosen.and_then(|(option, _)| text_of(option, "label")).unwrap_or_else(|| text.into_owned())
+            chosen.and_then(|(option, _)| prose_of(option, "label")).unwrap_or_else(|| text.into_owned())
         };
         let labels: Vec<String> =
             if value.kind == Kind::Array { value.elements().map(label).collect() } else { vec![label(value)] };
-        answers.string(&text_of(question, "question").unwrap_or_default(), &labels.join(", "));
+        answers.string(&prose_of(question, "question").unwrap_or_default(), &labels.join(", "));
     }
     let mut updated = ObjectWriter::default();
     for member in arguments.members().filter(|member| member.name != "answers") {

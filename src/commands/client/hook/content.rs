@@ -5,13 +5,13 @@ use std::env;
 use sha2::{Digest, Sha256};
 
 use super::redaction::{self, RedactedText, Redactor, SECRET, TextKind};
-use crate::commands::client::attributes::attribute_text;
+use crate::commands::client::attributes::readable_text;
 use crate::ops::config::{Config, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};
 
 /// Longer text is truncated. The same budget applies to a tool's arguments and to its result as a whole.
-const CONTENT_BYTES_MAX: usize = 32 << 10;
+pub(super) const CONTENT_BYTES_MAX: usize = 32 << 10;
 /// A string within a tool's arguments or result gets at most this much, which leaves room for the other members.
 const STRING_BYTES_MAX: usize = CONTENT_BYTES_MAX / 2;
 /// A shorter token is not masked, because it would match ordinary words.
@@ -80,10 +80,10 @@ impl ContentFilter<'_> {
         let mut shown = match self.level {
             Capture::None | Capture::Metadata => return None,
             Capture::Redacted => self.policy.redactor.redact(read, kind, bytes_max),
-            Capture::Full => {
-                let masked = self.policy.token.as_ref().map(|token| mask_token(read, token, bytes_max));
-                RedactedText { text: masked.unwrap_or_else(|| read.to_owned()), is_doubtful: false }
-            }
+            Capture::Full => match &self.policy.token {
+                Some(token) => mask_token(read, token, bytes_max),
+                None => RedactedText { text: read.to_owned(), ..RedactedText::default() },
+            },
         };
         if text.len().max(shown.text.len()) > bytes_max {
             shown.text.truncate(shown.text.floor_char_boundary(bytes_max));
@@ -121,10 +121,12 @@ impl ContentFilter<'_> {
 }
 
 /// Returns the first `length` bytes of `text` with the token masked, including a token that crosses that limit.
-fn mask_token(text: &str, token: &str, length: usize) -> String {
+fn mask_token(text: &str, token: &str, length: usize) -> RedactedText {
     let length = text.floor_char_boundary(length);
     let last = text.match_indices(token).map(|(start, _)| start).take_while(|start| *start < length).last();
-    text[..last.map_or(length, |start| length.max(start + token.len()))].replace(token, SECRET)
+    let text = &text[..last.map_or(length, |start| length.max(start + token.len()))];
+    let hidden = text.matches(token).map(str::to_owned).collect();
+    RedactedText { text: text.replace(token, SECRET), hidden, is_doubtful: false }
 }
 
 /// A filtered copy of a JSON value that stops growing at [`CONTENT_BYTES_MAX`].
@@ -163,7 +165,7 @@ impl ValueCopy<'_> {
                 }
                 self.json.push(b']');
             }
-            Kind::String => self.write_string(&attribute_text(value), kind),
+            Kind::String => self.write_string(&readable_text(value), kind),
             _ if value.text.len() > STRING_BYTES_MAX => self.write_string(value.text, kind),
             _ => self.json.extend(value.text.as_bytes()),
         }

@@ -1,16 +1,17 @@
 //! Creates and locks the private files that hook processes share.
 
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::{HookResult, user_directory};
+use crate::commands::client::user_files::create_directory;
 
 /// Returns the directory `name` among the user's state files, and creates it if it is missing.
 pub(super) fn state_directory(name: &str) -> HookResult<PathBuf> {
     let directory = user_directory("XDG_STATE_HOME", ".local/state")?.join("aep-relay").join(name);
-    DirBuilder::new().recursive(true).mode(0o700).create(&directory).map_err(|error| {
+    create_directory(&directory).map_err(|error| {
         format!("cannot create {}: {error}; set XDG_STATE_HOME to a writable directory", directory.display())
     })?;
     Ok(directory)

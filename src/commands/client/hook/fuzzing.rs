@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::content::{ContentPolicy, digest};
 use super::mapping::{self, DraftEvent, HookInput};
-use super::question::AgentQuestion;
 use super::redaction::TextKind;
+use super::terminal_question::question_of;
 use crate::base::text;
 use crate::commands::client::compose;
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
@@ -71,7 +71,7 @@ fn check_payload(text: &str, root: Value<'_>, choice: usize) {
         return;
     }
     let policy = ContentPolicy::with_token(level, TOKEN);
-    let question = AgentQuestion::of(&input, &policy).map(|question| question.event);
+    let question = question_of(&input, &policy).map(|question| question.event);
     let Some(draft) = question.or_else(|| mapping::event(&input, &policy)) else { return };
     let event = complete(&input, &draft);
     assert!(!event.contains(CANARY), "a secret was published: {event}");
@@ -107,6 +107,7 @@ fn command(agent: CodingAgent) -> HookCommand {
         capture: None,
         wait: Duration::ZERO,
         unattended_wait: None,
+        away_after: None,
         timeout: Duration::ZERO,
         secret_variables: Vec::new(),
         keeps_pii: false,

@@ -18,7 +18,7 @@ use super::content::ContentPolicy;
 use super::delivery::BacklogDelivery;
 use super::mapping::{DraftEvent, json, text_of};
 use super::session::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::{HookResult, POLL_INTERVAL, answer, watchdog};
+use super::{HookResult, answer, poll_interval, watchdog};
 use crate::commands::client::error::{LinkError, RelayRefusal, is_timeout};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
@@ -29,6 +29,8 @@ use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 /// How long published questions survive without a connection, which is long enough for a relay to restart.
 const RECONNECT_TIME: Duration = Duration::from_secs(5);
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval once an outage has lasted for [`RECONNECT_TIME`].
+const SLOW_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Acknowledgements that are kept in order to repeat them when a command is retried.
 const ACKS_MAX: usize = 64;
 
@@ -68,8 +70,10 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         let (lost, went_silent) = listener.lost.get_or_insert_with(|| (Instant::now(), false));
         *went_silent |=
             matches!(error.downcast_ref(), Some(LinkError::Timeout(_))) || error.downcast_ref().is_some_and(is_timeout);
-        // A silent link says nothing about the relay, so questions last until their own wait ends.
-        let is_over = is_final || (!*went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout));
+        let is_down = !*went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout);
+        // Questions last until their own wait ends if the link is silent, which says nothing about the relay, or if
+        // the user is away, because the terminal's prompt would not help.
+        let is_over = is_final || (is_down && command.away_after.is_none());
         let mut session = files.lock(false)?;
         // A hook whose question has not been published does not wait for the relay to return.
         let failed = session.questions().iter().filter(|open| {
@@ -84,7 +88,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         }
         session.save()?;
         drop(session);
-        thread::sleep(RECONNECT_INTERVAL);
+        thread::sleep(if is_down { SLOW_RECONNECT_INTERVAL } else { RECONNECT_INTERVAL });
     };
     session.save()?;
     // The next hook that gets the session's lock must see that there is no listener.
@@ -146,6 +150,7 @@ impl AnswerListener<'_> {
         let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
         repeated.sort();
         self.publish_changes(&mut socket, accepts_answers, &repeated)?;
+        let connected = Instant::now();
         loop {
             let session = self.files.lock(false)?;
             let mut open = session.questions().iter().filter(|open| open.awaits_answer());
@@ -157,7 +162,7 @@ impl AnswerListener<'_> {
             } else if is_idle {
                 socket.close(self.command.timeout);
                 return Ok(());
-            } else if let Some(message) = socket.receive_until(Instant::now() + POLL_INTERVAL)? {
+            } else if let Some(message) = socket.receive_until(Instant::now() + poll_interval(connected))? {
                 self.receive(&message)?;
             }
         }

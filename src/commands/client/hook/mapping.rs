@@ -1,11 +1,12 @@
-//! Maps hooks to events (AEP-0002 Annex A). Hooks that ask the user something are in `question.rs`.
+//! Maps hooks to events (AEP-0002 Annex A). Hooks that ask the user something are in `question.rs` and
+//! `terminal_question.rs`.
 
 use serde::{Deserialize, Serialize};
 
 use super::content::{ContentFilter, ContentPolicy, digest};
 use super::redaction::TextKind;
 use super::{agents, origin};
-use crate::commands::client::attributes::attribute_text;
+use crate::commands::client::attributes::{attribute_text, readable_text};
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, integer};
@@ -43,7 +44,7 @@ impl<'a> HookInput<'a> {
 
     /// Returns a member that holds free text.
     pub(super) fn text(&self, name: &str) -> Option<String> {
-        text_of(self.root, name)
+        prose_of(self.root, name)
     }
 
     /// Returns a member that holds an identifier.
@@ -57,6 +58,11 @@ impl<'a> HookInput<'a> {
 
     pub(super) fn tool(&self) -> String {
         self.word("tool_name").unwrap_or_else(|| "unknown".to_owned())
+    }
+
+    /// Returns whether the hook is about a tool with which Claude Code asks its user for more than a permission.
+    pub(super) fn is_interactive_tool(&self) -> bool {
+        self.agent == CodingAgent::ClaudeCode && matches!(self.tool().as_str(), "AskUserQuestion" | "ExitPlanMode")
     }
 
     /// Returns the agent's id for the current turn, if the hook has one.
@@ -79,9 +85,9 @@ impl<'a> HookInput<'a> {
     pub(super) fn topic(&self) -> String {
         match (self.word("mcp_server_name"), self.root.present("tool_input")) {
             (Some(server), _) if self.name.starts_with("Elicitation") => format!("elicitation {server}"),
-            // The answers become part of this tool's input.
-            (_, Some(input)) if self.tool() != "AskUserQuestion" => format!("{} {}", self.tool(), digest(input)),
-            _ => self.tool(),
+            // The user's response changes the input of an interactive tool.
+            (_, Some(input)) if !self.is_interactive_tool() => format!("{} {}", self.tool(), digest(input)),
+            _ => self.word("notification_type").unwrap_or_else(|| self.tool()),
         }
     }
 
@@ -94,6 +100,11 @@ impl<'a> HookInput<'a> {
 /// Returns a member that is a non-empty string.
 pub(super) fn text_of(object: Value<'_>, name: &str) -> Option<String> {
     object.member(name).map(|value| attribute_text(value).into_owned()).filter(|text| !text.is_empty())
+}
+
+/// Returns a member that is a non-empty string for people to read.
+pub(super) fn prose_of(object: Value<'_>, name: &str) -> Option<String> {
+    object.member(name).map(|value| readable_text(value).into_owned()).filter(|text| !text.is_empty())
 }
 
 fn word_of(object: Value<'_>, name: &str) -> Option<String> {
@@ -198,7 +209,7 @@ pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Dra
             data.tool();
             let error = input.root.member("tool_response").and_then(|response| response.member("error"));
             let kind = error.and_then(|error| token_of(error, "type"));
-            let message = error.and_then(|error| data.filter.text(&text_of(error, "message")?));
+            let message = error.and_then(|error| data.filter.text(&prose_of(error, "message")?));
             data.error(kind.as_deref().unwrap_or("tool_error"), message.as_deref());
             "tool.failed"
         }

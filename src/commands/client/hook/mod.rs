@@ -5,12 +5,13 @@
 //! Events wait in `backlog.rs` until `delivery.rs` has sent them. A relay routes a session's commands to one connection
 //! only, so one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
 //! agent's settings, after `probe.rs` has tried the token. `agents.rs` holds what differs between agents.
+//! `presence.rs` decides whether the user is away, and `monitor.rs` ends the sessions of agents that were killed.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
 //! during a request, so a request that hangs neither keeps a hook from storing its event nor delays another session.
 
-mod agents;
+pub(super) mod agents;
 mod answer;
 mod backlog;
 mod content;
@@ -21,24 +22,30 @@ pub(in crate::commands) mod fuzzing;
 mod install;
 mod listener;
 mod mapping;
+mod monitor;
 mod origin;
+mod presence;
 mod probe;
+mod process;
 mod question;
 mod redaction;
 mod session;
 mod settings;
+pub(super) mod settings_file;
+mod terminal_question;
+mod transcript;
 mod watchdog;
 
 use std::error::Error;
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{env, panic, thread};
 
 use super::error::{LinkError, RelayRefusal};
 use super::link::RelayLink;
 use super::notice;
 use super::show::format_duration;
+use super::user_files::user_directory;
 use crate::base::text;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
@@ -46,14 +53,13 @@ use backlog::{EventBacklog, session_of};
 use content::ContentPolicy;
 use delivery::BacklogDelivery;
 use mapping::HookInput;
+use presence::UserAbsence;
 use question::AgentQuestion;
-use session::{OpenQuestion, QuestionStage, SavedEvents, SessionFiles};
+use session::{OpenQuestion, QuestionEnd, QuestionStage, SavedEvents, SessionFiles};
 use watchdog::{HookWatchdog, give_up};
 
 /// A larger input is not published.
 const INPUT_BYTES_MAX: u64 = 128 << 20;
-/// How often waiting processes read the session's file.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type HookResult<T> = Result<T, Box<dyn Error>>;
 
@@ -65,9 +71,10 @@ pub(in crate::commands) fn is_invoked() -> bool {
 /// Runs `aep-relay hook`. Only `install` and `uninstall` return errors.
 pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
     match &command.action {
-        HookAction::Install(flags) => install::install(command, flags, config)?,
+        HookAction::Install(_) => install::install(command, config)?,
         HookAction::Uninstall => install::uninstall(command)?,
         HookAction::Listen(session) => listener::run(command, config, session)?,
+        HookAction::Monitor(session) => monitor::run(command, config, session)?,
         HookAction::SendBacklog => {
             let link = RelayLink::configured(&command.url, config);
             let (backlog, policy) = (EventBacklog::new(command)?, ContentPolicy::new(command, config));
@@ -93,8 +100,12 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let input = HookInput::new(command, root)?;
     let policy = ContentPolicy::new(command, config);
     // Digests and redaction can take a while, so they are done before other hooks are locked out.
-    let question = AgentQuestion::of(&input, &policy);
-    let event = if question.is_none() { mapping::event(&input, &policy) } else { None };
+    let needs_person = !transcript::is_reviewed_automatically(&input);
+    let question = needs_person.then(|| terminal_question::question_of(&input, &policy)).flatten();
+    // A tool that asks a question is a tool call too.
+    let event = if question.is_none() || input.name == "PreToolUse" { mapping::event(&input, &policy) } else { None };
+    let question = question.map(|question| (may_wait(command, &input, &question), question));
+    let processes = monitor::processes_of(&input);
     let link = RelayLink::configured(&command.url, config);
     let files = SessionFiles::new(command, &input.session)?;
     if input.name == "SessionStart" {
@@ -106,30 +117,39 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
         session.repair_backlog(policy.events());
     }
     session.close_settled_questions(&input);
+    if matches!(input.name.as_str(), "UserPromptSubmit" | "SessionEnd") {
+        session.end_failed_runs(policy.events());
+    }
     if let Some(event) = event {
         session.record(&input, event);
     }
-    let terminal_only =
-        |question: &AgentQuestion| question.terminal_only.or(command.wait.is_zero().then_some("--wait is 0"));
-    let (mut waiting, mut outcome) = (None, Ok(()));
-    match question.as_ref().map(|question| (question, terminal_only(question))) {
-        Some((question, Some(reason))) => {
-            session.ask_in_terminal(&input, question);
-            outcome = if input.name == "Notification" { Ok(()) } else { Err(in_terminal(reason)) };
+    if let Some(processes) = processes {
+        session.set_processes(processes);
+        if let Err(error) = monitor::start(&files) {
+            notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
         }
-        Some((question, None)) => {
+    }
+    let (mut waiting, mut outcome) = (None, Ok(()));
+    match &question {
+        Some((Err(reason), question)) => {
+            session.ask_in_terminal(&input, question);
+            if matches!(input.name.as_str(), "PermissionRequest" | "Elicitation") {
+                outcome = Err(in_terminal(reason));
+            }
+        }
+        Some((Ok(absence), question)) => {
             let id = session.queue(&input, question, command.wait);
-            waiting = Some((files.mark_waiting(&id)?, id));
+            waiting = Some((files.mark_waiting(&id)?, id, absence.clone()));
             listener::start(&files, &input.session)?;
         }
         None => {}
     }
-    let saved = session.save()?;
+    let mut saved = session.save()?;
     drop(session);
     watchdog.hand_over_backlog_on_timeout();
-    let send_events = || send(command, &link, &files, &saved, &policy);
-    let Some((_mark, id)) = waiting else {
-        let sent = send_events();
+    let send_events = |saved: &SavedEvents| send(command, &link, &files, saved, &policy);
+    let Some((_mark, id, absence)) = waiting else {
+        let sent = send_events(&saved);
         // No later hook comes while the agent waits at its prompt.
         if sent.is_err() && question.is_some() {
             watchdog::send_backlog_in_background();
@@ -138,7 +158,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     };
 
     let mut was_published = false;
-    let answer = wait_for_answer(&files, &id, || {
+    let answer = wait_for_answer(&files, &id, absence, &mut saved, || {
         was_published = true;
         let reason = "no answer arrived in time, so the agent asks in its terminal";
         watchdog.allow(command.wait + command.timeout, reason.to_owned());
@@ -151,7 +171,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
             if was_published {
                 watchdog.allow(command.timeout, slow);
             }
-            return send_events();
+            return send_events(&saved);
         }
     };
     let decision = answer::decision(&input, &answer)?;
@@ -160,7 +180,20 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     writeln!(io::stdout(), "{decision}")?;
     let watchdog = HookWatchdog::start(command.timeout, slow)?;
     watchdog.hand_over_backlog_on_timeout();
-    send_events()
+    send_events(&saved)
+}
+
+/// Decides whether a question waits for an answer through the relay. With `--wait-while-away`, returns the absence
+/// that ends the wait. The error is the reason why the agent asks in its terminal at once.
+fn may_wait(
+    command: &HookCommand,
+    input: &HookInput<'_>,
+    question: &AgentQuestion,
+) -> Result<Option<UserAbsence>, &'static str> {
+    if let Some(reason) = question.terminal_only.or(command.wait.is_zero().then_some("--wait is 0")) {
+        return Err(reason);
+    }
+    command.away_after.map(|away_after| UserAbsence::begin(input, away_after)).transpose()
 }
 
 fn read_input() -> HookResult<String> {
@@ -209,12 +242,24 @@ fn send(
     Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.name()))?)
 }
 
-/// Waits until the listener closes a question, and returns the answer as JSON.
-fn wait_for_answer(files: &SessionFiles, id: &str, on_published: impl FnOnce()) -> HookResult<String> {
-    let mut on_published = Some(on_published);
+/// Waits until the listener closes a question, and returns the answer as JSON. If the `absence` ends first, closes
+/// the question and puts that event in `saved`. The listener cannot do that, because it may be waiting for the relay.
+fn wait_for_answer(
+    files: &SessionFiles,
+    id: &str,
+    mut absence: Option<UserAbsence>,
+    saved: &mut SavedEvents,
+    on_published: impl FnOnce(),
+) -> HookResult<String> {
+    let (mut on_published, started) = (Some(on_published), Instant::now());
     loop {
-        thread::sleep(POLL_INTERVAL);
-        let session = files.lock(false)?;
+        thread::sleep(poll_interval(started));
+        let has_returned = on_published.is_none() && absence.as_mut().is_some_and(UserAbsence::is_over);
+        let mut session = files.lock(false)?;
+        if has_returned {
+            session.close_question(id, &QuestionEnd::UserReturned);
+            *saved = session.save()?;
+        }
         match session.question(id) {
             Some(OpenQuestion { answer: Some(answer), .. }) => return Ok(answer.clone()),
             Some(OpenQuestion { stage: QuestionStage::Closed | QuestionStage::InTerminal, reason, .. }) => {
@@ -237,13 +282,12 @@ fn wait_for_answer(files: &SessionFiles, id: &str, on_published: impl FnOnce()) 
     }
 }
 
-fn in_terminal(reason: &str) -> Box<dyn Error> {
-    format!("no decision, so the agent asks in its terminal: {reason}").into()
+/// Returns how often a process that has been waiting since `started` reads the session's file. A wait can last for
+/// hours, so the interval grows after the first minute.
+fn poll_interval(started: Instant) -> Duration {
+    Duration::from_millis(if started.elapsed() < Duration::from_secs(60) { 20 } else { 100 })
 }
 
-/// Returns the directory in `variable`, or else `default` in the home directory.
-fn user_directory(variable: &str, default: &str) -> HookResult<PathBuf> {
-    let named = env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let directory = named.or_else(|| env::home_dir().map(|home| home.join(default)));
-    Ok(directory.ok_or_else(|| format!("cannot find the home directory; set HOME or {variable}"))?)
+fn in_terminal(reason: &str) -> Box<dyn Error> {
+    format!("no decision, so the agent asks in its terminal: {reason}").into()
 }

@@ -1,22 +1,29 @@
 //! Maps the hooks that ask the user something to `attention.requested` (AEP-0002 Annex A, AEP-0006).
+//!
+//! All content belongs in `prompt` and `label`. A relay passes other members on to consumers limited to `metadata`.
+
+mod text;
+
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::content::{ContentFilter, ContentPolicy};
-use super::mapping::{DraftEvent, HookInput, json, text_of};
+use super::content::ContentPolicy;
+use super::mapping::{DraftEvent, HookInput, json, prose_of, text_of};
 use super::origin;
-use super::redaction::{SECRET, TextKind};
-use crate::commands::client::attributes::attribute_text;
+use super::redaction::{TextKind, is_patch};
+use crate::commands::client::attributes::{attribute_text, readable_text};
 use crate::ops::config::CodingAgent;
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, unescape};
+use text::QuestionText;
 
 /// A longer request cannot be shown in full, so it cannot be approved through the relay.
 const PROMPT_BYTES_MAX: usize = 256 << 10;
+/// A prompt that cannot be shown in full is cut to this.
+const SHORT_PROMPT_BYTES_MAX: usize = PROMPT_BYTES_MAX / 8;
 
 const OPTIONS: &str = r#"[{"id":"allow","label":"Allow"},{"id":"deny","label":"Deny"}]"#;
-const DOUBTFUL_MASK: &str = "Warning: a masked part of this request may be a command or a target rather than a \
-                             secret, so the request may do more than is shown.";
 
 pub(super) struct AgentQuestion {
     /// The event, whose payload still lacks `respond_via` and `expires_at`.
@@ -47,71 +54,130 @@ pub(super) struct FormField {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct FormChoice {
     pub(super) id: String,
-    pub(super) label: String,
+    /// The choice's name on one line, followed by its description if it has one.
+    label: String,
+}
+
+impl FormChoice {
+    fn new(text: &mut QuestionText<'_>, id: String, name: Option<String>, description: Option<String>) -> Self {
+        let mut label = text.label(name, &id).replace('\n', " ");
+        label.extend(
+            description.and_then(|description| text.description(&description)).map(|shown| format!("\n{shown}")),
+        );
+        Self { id, label }
+    }
+
+    /// Returns whether an answer's text is this choice's name or its whole label.
+    pub(super) fn is_named(&self, answer: &str) -> bool {
+        let name = self.label.split_once('\n').map_or(self.label.as_str(), |(name, _)| name);
+        name.eq_ignore_ascii_case(&answer.replace('\n', " ")) || self.label.eq_ignore_ascii_case(answer)
+    }
+}
+
+/// A question's prompt, without the warning.
+struct QuestionPrompt {
+    text: String,
+    /// The position of the shell command within `text`, in code points.
+    command: Option<Range<usize>>,
+}
+
+impl QuestionPrompt {
+    /// Appends the command or the file that the question is about.
+    fn push_target(&mut self, target: &str, is_command: bool) {
+        self.text += " — ";
+        self.command = is_command.then(|| {
+            let start = self.text.chars().count();
+            start..start + target.chars().count()
+        });
+        self.text += target;
+    }
+}
+
+impl From<String> for QuestionPrompt {
+    fn from(text: String) -> Self {
+        Self { text, command: None }
+    }
 }
 
 impl AgentQuestion {
     /// Returns the question that a hook asks, if it asks one.
     pub(super) fn of(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Self> {
-        let filter = policy.questions();
+        let mut text = QuestionText::new(policy.questions());
         match input.name.as_str() {
-            "PermissionRequest" if is_user_question(input) => Some(user_questions(input, filter)),
+            "PermissionRequest" if is_user_question(input) => Some(user_questions(input, text)),
             // A decision cannot carry the user's choices to Qwen Code.
             "PermissionRequest" if input.agent == CodingAgent::QwenCode && input.tool() == "ask_user_question" => {
-                let question = Self::new(input, filter, "input", Some(input.tool()), None, None);
+                let question = Self::new(input, &text, "input", Some(input.tool()), None, None);
                 Some(question.in_terminal("only the terminal can answer this tool"))
             }
-            "PermissionRequest" => Some(permission(input, filter)),
-            "Elicitation" if input.agent == CodingAgent::ClaudeCode => Some(elicitation(input, filter)),
+            "PermissionRequest" => Some(permission(input, text)),
+            "Elicitation" if input.agent == CodingAgent::ClaudeCode => Some(elicitation(input, text)),
             // Other notifications do not block the agent.
             "Notification" => {
                 let kind = match input.word("notification_type")?.as_str() {
                     "ToolPermission" if input.agent == CodingAgent::GeminiCli => {
-                        return Some(confirmation(input, filter));
+                        return Some(confirmation(input, text));
                     }
                     _ if input.agent == CodingAgent::QwenCode => return None,
                     "permission_prompt" => "permission",
                     "elicitation_dialog" => "input",
                     _ => return None,
                 };
-                let prompt = input.text("message").and_then(|message| filter.text(&message));
-                Some(Self::new(input, filter, kind, None, prompt, None).in_terminal("a notification takes no answer"))
+                let prompt = input.text("message").and_then(|message| text.prose(&message)).map(Into::into);
+                Some(Self::new(input, &text, kind, None, prompt, None).in_terminal("a notification takes no answer"))
             }
             _ => None,
         }
     }
 
-    /// Builds a question. Without a `prompt`, it gets one that reveals no content. `answers` is one more member of
-    /// the payload, with its JSON.
-    fn new(
+    /// Builds a question of the kind `input` that shows `prompt`, as far as the capture level allows.
+    pub(super) fn input(
         input: &HookInput<'_>,
-        filter: ContentFilter<'_>,
-        kind: &str,
+        policy: &ContentPolicy,
         subject: Option<String>,
         prompt: Option<String>,
+    ) -> Self {
+        let mut text = QuestionText::new(policy.questions());
+        let prompt = prompt.and_then(|prompt| text.prose(&prompt)).map(Into::into);
+        Self::new(input, &text, "input", subject, prompt, None)
+    }
+
+    /// Builds a question. Without a `prompt`, it gets one that reveals no content. `answers` is one more member of
+    /// the payload, with its JSON. `text` must have filtered all of the question's content.
+    fn new(
+        input: &HookInput<'_>,
+        text: &QuestionText<'_>,
+        kind: &str,
+        subject: Option<String>,
+        prompt: Option<QuestionPrompt>,
         answers: Option<(&str, &str)>,
     ) -> Self {
         let about = subject.as_ref().map(|subject| format!(": {subject}")).unwrap_or_default();
+        let mut prompt = prompt.unwrap_or_else(|| format!("{} requests {kind}{about}", input.agent.name()).into());
+        prompt.text.extend(text.warning().map(|warning| format!("\n{warning}")));
         let mut data = ObjectWriter::default();
         data.string("kind", kind);
-        data.string("prompt", &prompt.unwrap_or_else(|| format!("{} requests {kind}{about}", input.agent.name())));
+        data.string("prompt", &prompt.text);
+        if let Some(Range { start, end }) = prompt.command {
+            data.raw("command_range", format!("[{start},{end}]").as_bytes());
+        }
         if let Some((name, answers)) = answers {
             data.raw(name, answers.as_bytes());
         }
-        let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", filter, json(data)) };
+        let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", text.filter(), json(data)) };
         Self { event, terminal_only: None }
     }
 
-    fn form(input: &HookInput<'_>, filter: ContentFilter<'_>, subject: Option<String>, form: FormContent) -> Self {
-        let FormContent { prompt, fields } = form;
+    fn form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {
+        let (prompt, fields) = (Some(form.prompt.into()), form.fields);
         match fields.filter(|fields| !fields.is_empty()).and_then(|fields| simd_json::to_string(&fields).ok()) {
-            Some(fields) => Self::new(input, filter, "form", subject, Some(prompt), Some(("fields", &fields))),
-            None => Self::new(input, filter, "input", subject, Some(prompt), None)
+            Some(fields) => Self::new(input, text, "form", subject, prompt, Some(("fields", &fields))),
+            None => Self::new(input, text, "input", subject, prompt, None)
                 .in_terminal("the request cannot be shown as a form"),
         }
     }
 
-    fn in_terminal(self, reason: &'static str) -> Self {
+    pub(super) fn in_terminal(self, reason: &'static str) -> Self {
         Self { terminal_only: Some(reason), ..self }
     }
 }
@@ -128,143 +194,86 @@ pub(super) fn is_user_question(input: &HookInput<'_>) -> bool {
 }
 
 /// Builds a permission request whose prompt shows every argument of the tool.
-fn permission(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion {
+fn permission(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
     let tool = input.tool();
-    let mut request = RequestText { filter, is_too_long: false, is_doubtful: false };
-    let mut prompt = format!("Permission requested: {tool}");
+    if text.filter().level < Capture::Redacted {
+        return AgentQuestion::new(input, &text, "permission", Some(tool), None, Some(("options", OPTIONS)));
+    }
+    let mut prompt = QuestionPrompt::from(format!("Permission requested: {tool}"));
     match input.root.present("tool_input") {
-        _ if filter.level < Capture::Redacted => {}
         Some(arguments) if arguments.kind == Kind::Object => {
             let mut rest: Vec<_> = arguments.members().filter(|member| member.value.kind != Kind::Null).collect();
             let mut take = |name: &str| Some(rest.remove(rest.iter().position(|member| member.name == name)?));
             if let Some(main) = take("command").or_else(|| take("file_path")) {
-                prompt += &format!(" — {}", request.argument(arguments, main.name, main.value));
-                let description = take("description").map(|member| request.value(member.value, Some(TextKind::Prose)));
-                prompt.extend(description.map(|description| format!(" ({description})")));
+                let target = text.argument(arguments, main.name, main.value);
+                prompt.push_target(&target, is_shell_command(main.name, main.value));
+                let description = take("description").map(|member| text.value(member.value, Some(TextKind::Prose)));
+                prompt.text.extend(description.map(|description| format!(" ({description})")));
             }
             for member in rest {
                 let name = unescape(member.name).unwrap_or(member.name.into());
-                let value = request.argument(arguments, &name, member.value);
-                prompt += &format!("\n{}: {value}", request.text(&name, TextKind::Argument));
+                let value = text.argument(arguments, &name, member.value);
+                prompt.text += &format!("\n{}: {value}", text.part(&name, TextKind::Argument));
             }
         }
-        Some(arguments) => prompt += &format!(" — {}", request.value(arguments, Some(TextKind::Argument))),
+        Some(arguments) => prompt.push_target(&text.value(arguments, Some(TextKind::Argument)), false),
         None => {}
     }
     if let Some(directory) = input.text("cwd") {
-        prompt += &format!("\nWorking directory: {}", request.text(&directory, TextKind::Argument));
-        prompt.extend(
-            origin::git_branch(&directory)
-                .map(|branch| format!("\nGit branch: {}", request.text(&branch, TextKind::Argument))),
-        );
+        prompt.text += &format!("\nWorking directory: {}", text.part(&directory, TextKind::Argument));
+        let branch = origin::git_branch(&directory);
+        prompt.text.extend(branch.map(|branch| format!("\nGit branch: {}", text.part(&branch, TextKind::Argument))));
     }
-    if request.is_doubtful {
-        prompt += &format!("\n{DOUBTFUL_MASK}");
-    }
-    if request.is_too_long || prompt.len() > PROMPT_BYTES_MAX {
-        let prompt = format!("{}… [truncated]", &prompt[..prompt.floor_char_boundary(PROMPT_BYTES_MAX / 8)]);
-        return AgentQuestion::new(input, filter, "permission", Some(tool), Some(prompt), None)
+    if text.is_too_long() || prompt.text.len() > PROMPT_BYTES_MAX {
+        let prompt =
+            format!("{}… [truncated]", &prompt.text[..prompt.text.floor_char_boundary(SHORT_PROMPT_BYTES_MAX)]);
+        return AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt.into()), None)
             .in_terminal("the request is too large to show in full");
     }
-    let prompt = (filter.level >= Capture::Redacted).then_some(prompt);
-    AgentQuestion::new(input, filter, "permission", Some(tool), prompt, Some(("options", OPTIONS)))
+    AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt), Some(("options", OPTIONS)))
 }
 
 /// Builds the question for a confirmation that Gemini CLI shows in its terminal.
-fn confirmation(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion {
+fn confirmation(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
     let details = input.root.present("details");
-    let title = details.and_then(|details| text_of(details, "title")).or_else(|| input.text("message"));
-    let prompt = title.and_then(|title| filter.text(&title)).map(|title| {
-        let mut request = RequestText { filter, is_too_long: false, is_doubtful: false };
+    let title = details.and_then(|details| prose_of(details, "title")).or_else(|| input.text("message"));
+    let prompt = title.and_then(|title| text.prose(&title)).map(|title| {
         let target = ["command", "filePath"].into_iter().find_map(|name| {
-            let value = details?.present(name).filter(|value| value.text.len() <= PROMPT_BYTES_MAX / 8)?;
-            Some(format!(" — {}", request.argument(details?, name, value)))
+            let value = details?.present(name).filter(|value| value.text.len() <= SHORT_PROMPT_BYTES_MAX)?;
+            Some((text.argument(details?, name, value), is_shell_command(name, value)))
         });
-        let warning = if request.is_doubtful { format!("\n{DOUBTFUL_MASK}") } else { String::new() };
-        format!("{title}{}{warning}", target.unwrap_or_default())
-    });
-    AgentQuestion::new(input, filter, "permission", None, prompt, None).in_terminal("a notification takes no answer")
-}
-
-/// Filters the parts of a permission request one by one, so that a mask cannot extend into the next part.
-struct RequestText<'a> {
-    filter: ContentFilter<'a>,
-    is_too_long: bool,
-    is_doubtful: bool,
-}
-
-impl RequestText<'_> {
-    fn text(&mut self, text: &str, kind: TextKind) -> String {
-        self.is_too_long |= text.len() > PROMPT_BYTES_MAX;
-        let shown = self.filter.text_within(text, kind, PROMPT_BYTES_MAX).unwrap_or_default();
-        self.is_doubtful |= shown.is_doubtful;
-        shown.text
-    }
-
-    /// Formats a value of this `kind`. Without a kind, the value is a secret.
-    fn value(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
-        let Some(kind) = self.filter.unless_masked(kind) else {
-            // A whole structure may hold more than a secret.
-            self.is_doubtful |= matches!(value.kind, Kind::Array | Kind::Object);
-            return SECRET.to_owned();
-        };
-        match value.kind {
-            Kind::String => self.text(&attribute_text(value), kind),
-            Kind::Array => {
-                let mut previous = None;
-                let elements = value
-                    .elements()
-                    .map(|element| self.nested(element, kind.of_element(previous.replace(element), element)));
-                format!("[{}]", elements.collect::<Vec<_>>().join(", "))
-            }
-            Kind::Object => {
-                let members = value.members().map(|member| {
-                    let name = unescape(member.name).unwrap_or(member.name.into());
-                    let shown = self.nested(member.value, kind.of_member(value, &name, member.value));
-                    format!("{}: {shown}", self.text(&name, TextKind::Argument))
-                });
-                format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
-            }
-            _ => value.text.to_owned(),
+        let mut prompt = QuestionPrompt::from(title);
+        if let Some((target, is_command)) = target {
+            prompt.push_target(&target, is_command);
         }
-    }
+        prompt
+    });
+    AgentQuestion::new(input, &text, "permission", None, prompt, None).in_terminal("a notification takes no answer")
+}
 
-    /// Formats a value within an array or object, where strings need quotes to show where they end.
-    fn nested(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
-        let text = self.value(value, kind);
-        if value.kind == Kind::String { format!("{text:?}") } else { text }
-    }
-
-    /// Formats the tool's argument `name`.
-    fn argument(&mut self, arguments: Value<'_>, name: &str, value: Value<'_>) -> String {
-        self.value(value, TextKind::Argument.of_member(arguments, name, value))
-    }
+/// Returns whether a tool's argument is a command, as text or as a list of words.
+fn is_shell_command(name: &str, value: Value<'_>) -> bool {
+    name == "command" && matches!(value.kind, Kind::String | Kind::Array) && !is_patch(&readable_text(value))
 }
 
 pub(super) fn elements<'a>(object: Value<'a>, name: &str) -> impl Iterator<Item = Value<'a>> + use<'a> {
     object.member(name).into_iter().flat_map(|list| list.elements())
 }
 
-/// Returns a label as the capture level allows it. Below `redacted`, the id stands in for it.
-fn label(filter: ContentFilter<'_>, text: Option<String>, id: &str) -> String {
-    text.and_then(|text| filter.text(&text)).unwrap_or_else(|| id.to_owned())
-}
-
 /// Builds one form for all questions of an `AskUserQuestion` call. Fields and choices are numbered from 1.
-fn user_questions(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion {
+fn user_questions(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
     let questions = input.root.member("tool_input").into_iter().flat_map(|arguments| elements(arguments, "questions"));
     let field = |(question, number): (Value<'_>, usize)| {
         let id = number.to_string();
-        let text = text_of(question, "question")?;
-        let text = text_of(question, "header").map_or_else(|| text.clone(), |header| format!("{header}: {text}"));
+        let asked = prose_of(question, "question")?;
+        let asked = prose_of(question, "header").map_or_else(|| asked.clone(), |header| format!("{header}: {asked}"));
         let choices = elements(question, "options").zip(1_usize..).map(|(option, number)| {
-            let id = number.to_string();
-            FormChoice { label: label(filter, text_of(option, "label"), &id), id }
+            FormChoice::new(&mut text, number.to_string(), prose_of(option, "label"), prose_of(option, "description"))
         });
         let choices: Vec<FormChoice> = choices.collect();
         let is_select = !choices.is_empty();
         Some(FormField {
-            label: label(filter, Some(text), &id),
+            label: text.label(Some(asked), &id),
             id,
             kind: if is_select { "select" } else { "string" }.to_owned(),
             required: true,
@@ -279,39 +288,38 @@ fn user_questions(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQues
         0 | 1 => format!("{} asks a question", input.agent.name()),
         count => format!("{} asks {count} questions", input.agent.name()),
     };
-    AgentQuestion::form(input, filter, Some(input.tool()), FormContent { prompt, fields })
+    AgentQuestion::form(input, &text, Some(input.tool()), FormContent { prompt, fields })
 }
 
 /// Builds a form from the schema that an MCP server asks the user to fill in.
-fn elicitation(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion {
+fn elicitation(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
     let schema = input.root.present("requested_schema").or_else(|| input.root.present("requestedSchema"));
     let fields: Option<Vec<FormField>> = schema.and_then(|schema| {
         let properties = schema.member("properties")?.members();
-        let field = |name: &str, property| {
+        let mut field = |name: &str, property| {
             let id = unescape(name).ok()?.into_owned();
             let required = elements(schema, "required").any(|name| attribute_text(name) == id);
-            elicited_field(id, required, property, filter)
+            elicited_field(id, required, property, &mut text)
         };
         properties.map(|property| field(property.name, property.value)).collect()
     });
-    let prompt = input.text("message").and_then(|message| filter.text(&message)).unwrap_or_else(|| {
+    let prompt = input.text("message").and_then(|message| text.prose(&message)).unwrap_or_else(|| {
         let count = fields.as_ref().map_or(0, Vec::len);
         format!("{} requests input ({count} field{})", input.agent.name(), if count == 1 { "" } else { "s" })
     });
-    AgentQuestion::form(input, filter, input.word("mcp_server_name"), FormContent { prompt, fields })
+    AgentQuestion::form(input, &text, input.word("mcp_server_name"), FormContent { prompt, fields })
 }
 
-fn elicited_field(id: String, required: bool, property: Value<'_>, filter: ContentFilter<'_>) -> Option<FormField> {
+fn elicited_field(id: String, required: bool, property: Value<'_>, text: &mut QuestionText<'_>) -> Option<FormField> {
     let kind = text_of(property, "type").unwrap_or_else(|| "string".to_owned());
     let multi = kind == "array";
     let item = if multi { property.member("items")? } else { property };
-    let mut names = elements(item, "enumNames").map(|name| attribute_text(name).into_owned());
-    let plain = elements(item, "enum").map(|value| (Some(value), names.next()));
+    let mut names = elements(item, "enumNames").map(|name| readable_text(name).into_owned());
+    let plain = elements(item, "enum").map(|value| (Some(value), names.next(), None));
     let titled = elements(item, "oneOf").chain(elements(item, "anyOf"));
-    let choices = plain.chain(titled.map(|choice| (choice.member("const"), text_of(choice, "title"))));
-    let choices = choices.map(|(value, title)| {
-        let id = value?.string()?.into_owned();
-        Some(FormChoice { label: label(filter, title, &id), id })
+    let titled = titled.map(|one| (one.member("const"), prose_of(one, "title"), prose_of(one, "description")));
+    let choices = plain.chain(titled).map(|(value, title, description)| {
+        Some(FormChoice::new(text, value?.string()?.into_owned(), title, description))
     });
     let choices: Vec<FormChoice> = choices.collect::<Option<_>>()?;
     let kind = match kind.as_str() {
@@ -323,7 +331,7 @@ fn elicited_field(id: String, required: bool, property: Value<'_>, filter: Conte
     };
     let limit = |name: &str| property.member(name)?.text.parse::<f64>().ok().filter(|limit| limit.is_finite());
     Some(FormField {
-        label: label(filter, text_of(property, "title"), &id),
+        label: text.label(prose_of(property, "title"), &id),
         id,
         kind: kind.to_owned(),
         required,

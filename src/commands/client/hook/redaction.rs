@@ -5,7 +5,7 @@
 //!
 //! The text may be a command that a person is about to approve, written to deceive that person. `shell.rs` therefore
 //! keeps masks off its separators, substitutions and programs. Where a text could be either a secret or something that
-//! runs, it is masked and the result is marked as doubtful.
+//! runs, it is masked and the result is marked as doubtful. `source.rs` keeps masks off the identifiers in an edit.
 
 mod findings;
 mod formats;
@@ -15,6 +15,7 @@ mod pem;
 mod personal;
 mod shapes;
 mod shell;
+mod source;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -22,9 +23,13 @@ mod values;
 use findings::MaskedParts;
 pub(super) use findings::SECRET;
 pub(super) use names::is_secret_name;
+use source::{SourceCode, SourceLanguage};
 
 use crate::commands::client::attributes::attribute_text;
 use crate::wire::json::{Kind, Value};
+
+/// The arguments in which editing tools pass a file's text.
+const FILE_TEXT_ARGUMENTS: &str = "content edits file_text new_str new_string old_str old_string";
 
 /// What a text is, which decides how much of it must stay visible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +40,8 @@ pub(super) enum TextKind {
     Argument,
     /// A shell command.
     Command,
+    /// An argument that holds all or part of a source file.
+    Source(SourceLanguage),
 }
 
 impl TextKind {
@@ -48,6 +55,12 @@ impl TextKind {
         Some(match self {
             Self::Prose => self,
             _ if matches!(name, "command" | "cmd") => Self::Command,
+            Self::Source(_) => self,
+            _ if shell::is_among(name, FILE_TEXT_ARGUMENTS) => {
+                let path = object.member("file_path").or_else(|| object.member("path"));
+                path.and_then(|path| SourceLanguage::of_file(&attribute_text(path)))
+                    .map_or(Self::Argument, Self::Source)
+            }
             _ => Self::Argument,
         })
     }
@@ -64,6 +77,11 @@ impl TextKind {
     }
 }
 
+/// Returns whether a `command` is a patch, which Codex passes to its editing tool under that name.
+pub(super) fn is_patch(command: &str) -> bool {
+    command.starts_with("*** Begin Patch")
+}
+
 fn is_harmless(value: Value<'_>) -> bool {
     matches!(value.kind, Kind::True | Kind::False | Kind::Null)
         || (value.kind == Kind::String && values::is_harmless(&attribute_text(value), false))
@@ -73,6 +91,8 @@ fn is_harmless(value: Value<'_>) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct RedactedText {
     pub(super) text: String,
+    /// The original text under each mask. It must never be published.
+    pub(super) hidden: Vec<String>,
     /// Whether a mask may cover a program or its target.
     pub(super) is_doubtful: bool,
 }
@@ -89,18 +109,23 @@ pub(super) struct Redactor {
 impl Redactor {
     /// Redacts the first `length` bytes of `text`. The rest only helps to recognize a secret that crosses that limit.
     pub(super) fn redact(&self, text: &str, kind: TextKind, length: usize) -> RedactedText {
-        // Codex passes a patch as the `command` of its editing tool.
-        let mut parts = MaskedParts::new(text, kind == TextKind::Command && !text.starts_with("*** Begin Patch"));
+        let mut parts = MaskedParts::new(text, kind == TextKind::Command && !is_patch(text));
         for (start, secret) in self.secrets.iter().flat_map(|secret| text.match_indices(secret.as_str())) {
             parts.mask(start..start + secret.len());
         }
         pem::find(&mut parts);
         formats::find(&mut parts);
-        labelled::find(&mut parts);
+        let source = match kind {
+            TextKind::Prose => SourceCode::default(),
+            TextKind::Argument | TextKind::Command => SourceCode::of(&parts, None),
+            TextKind::Source(language) => SourceCode::of(&parts, Some(language)),
+        };
+        labelled::find(&mut parts, source);
         if !self.keeps_pii {
             personal::find(&mut parts, kind != TextKind::Prose);
         }
-        RedactedText { text: self.shorten_home(&parts.apply(length)), is_doubtful: parts.is_doubtful() }
+        let (masked, hidden) = parts.apply(length);
+        RedactedText { text: self.shorten_home(&masked), hidden, is_doubtful: parts.is_doubtful() }
     }
 
     /// Replaces the home directory with `~` where it starts a path.

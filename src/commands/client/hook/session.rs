@@ -2,10 +2,11 @@
 //! questions.
 //!
 //! The state is a small JSON file whose size does not grow with the session. A process locks the file, numbers its
-//! events, and adds them to the backlog before it unlocks the file. Two more kinds of file are only locked, which shows
-//! that a process is alive: one for the session's listener, and one for each hook that waits for an answer.
-//! `session/questions.rs` opens and closes the questions.
+//! events, and adds them to the backlog before it unlocks the file. Other files are only locked, which shows that a
+//! process is alive: the session's listener, its monitor, or a hook that waits for an answer.
+//! `session/questions.rs` opens and closes the questions, and `session/endings.rs` ends runs and sessions.
 
+mod endings;
 mod questions;
 
 use std::fs::{self, File, TryLockError};
@@ -22,15 +23,18 @@ use super::backlog::{BacklogLoss, EventBacklog};
 use super::content::{ContentFilter, short_hash};
 use super::files::{self, try_lock};
 use super::mapping::{DraftEvent, HookInput, json};
-use super::{HookResult, origin};
+use super::{HookResult, origin, transcript};
 use crate::commands::client::{compose, notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
+use endings::MonitoredSession;
 pub(super) use questions::{OpenQuestion, QuestionEnd, QuestionStage};
 
 /// Unfinished tool calls that are remembered, to link each result to its request. The oldest is forgotten first.
 const CALLS_MAX: usize = 64;
+/// Open runs of subagents that are remembered, in order to end them. The oldest is forgotten first.
+const SUBAGENT_RUNS_MAX: usize = 64;
 /// The files of a session that has been idle for this long are removed.
 const IDLE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
@@ -98,6 +102,11 @@ impl SessionFiles {
         try_lock(&self.path("listener"))
     }
 
+    /// Takes the monitor's lock, or returns `None` if a monitor is running.
+    pub(super) fn lock_monitor(&self) -> io::Result<Option<File>> {
+        try_lock(&self.path("monitor"))
+    }
+
     pub(super) fn mark_waiting(&self, question: &str) -> io::Result<WaitingMark> {
         let path = self.path(question);
         Ok(WaitingMark { _lock: files::lock(&path)?, path })
@@ -135,11 +144,17 @@ struct HookState {
     /// It is missing if a version that named no machine began the session.
     source: Option<String>,
     run: Option<OpenRun>,
+    #[serde(default)]
+    subagent_runs: Vec<OpenRun>,
     calls: Vec<OpenToolCall>,
     questions: Vec<OpenQuestion>,
-    /// Whether the latest hook ended the session.
+    /// Whether the latest hook or the monitor ended the session.
     #[serde(default)]
     has_ended: bool,
+    /// Whether a question has moved to the agent's terminal since the latest hook.
+    #[serde(default)]
+    is_handed_over: bool,
+    monitored: Option<MonitoredSession>,
 }
 
 /// A run that has not ended.
@@ -148,6 +163,17 @@ struct OpenRun {
     id: String,
     /// The id of the event that started it.
     event: String,
+    /// Its [`HookInput::subagent`].
+    #[serde(default)]
+    subagent: String,
+    /// The path of the transcript that shows whether it has failed.
+    transcript: Option<String>,
+}
+
+impl OpenRun {
+    fn new(input: &HookInput<'_>, id: String, event: String) -> Self {
+        Self { id, event, subagent: input.subagent(), transcript: transcript::path(input) }
+    }
 }
 
 /// A tool call that has not ended.
@@ -200,6 +226,10 @@ impl LockedSession<'_> {
             notice(&format!("hook: cannot keep events in {}: {error}", backlog.name()));
         }
         Ok(SavedEvents { events, is_stored: stored.is_ok() })
+    }
+
+    pub(super) const fn has_unsaved_events(&self) -> bool {
+        !self.events.is_empty()
     }
 
     fn write_state(&mut self) -> io::Result<()> {
@@ -280,29 +310,40 @@ impl LockedSession<'_> {
         let call = input.word("tool_use_id");
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
+        self.state.is_handed_over = false;
         let is_qwen = input.agent == CodingAgent::QwenCode;
         let is_current_run = self.state.run.as_ref().is_some_and(|run| Some(&run.id) == draft.run.as_ref());
         match draft.kind.as_str() {
             // Qwen Code submits each tool's result as an empty prompt.
             "run.started" if is_qwen && is_current_run && input.text("prompt").is_none() => return,
-            // Gemini CLI reports the end of a session up to three times.
-            "session.ended" if had_ended && input.agent == CodingAgent::GeminiCli => return,
+            // Gemini CLI reports a session's end up to three times, and Codex's daemon can do so after the monitor.
+            "session.ended" if had_ended => return,
             "run.started" if is_main_agent => {
                 let id = input.turn().unwrap_or_else(|| Uuid::now_v7().to_string());
                 // Claude Code has no hook for an interrupt, so an interrupted run ends here.
                 self.state.run.take_if(|run| run.id == id);
                 self.cancel_run("user", &draft.capture);
                 draft.run = Some(id.clone());
-                self.state.run = Some(OpenRun { id, event: self.emit(&draft).0 });
+                self.state.run = Some(OpenRun::new(input, id, self.emit(&draft).0));
                 return;
             }
+            "run.started" if let Some(id) = input.turn().filter(|_| !is_current_run) => {
+                // Further input for a running turn repeats its id.
+                self.take_run(&id);
+                self.end_subagent_run(&input.subagent(), "run.cancelled", &draft.capture);
+                let run = OpenRun::new(input, id, self.emit(&draft).0);
+                let runs = &mut self.state.subagent_runs;
+                runs.drain(..runs.len().saturating_sub(SUBAGENT_RUNS_MAX - 1));
+                runs.push(run);
+                return;
+            }
+            "delegation.subagent.stopped" => self.end_subagent_run(&input.subagent(), "run.finished", &draft.capture),
             "run.finished" | "run.failed" | "run.cancelled" => {
-                draft.cause = self.state.run.take_if(|run| Some(&run.id) == draft.run.as_ref()).map(|run| run.event);
+                draft.cause = draft.run.as_ref().and_then(|id| self.take_run(id)).map(|run| run.event);
             }
             "session.started" => draft.run = None,
             "session.ended" => {
-                self.cancel_run("shutdown", &draft.capture);
-                self.state.calls.clear();
+                self.prepare_session_end(&draft.capture);
                 draft.run = None;
             }
             "tool.completed" | "tool.failed" | "tool.denied" => {
@@ -325,18 +366,6 @@ impl LockedSession<'_> {
         if is_qwen && input.is_idle_notice() {
             self.cancel_run("user", &draft.capture);
         }
-    }
-
-    fn cancel_run(&mut self, by: &str, capture: &str) {
-        let Some(run) = self.state.run.take() else { return };
-        self.emit(&DraftEvent {
-            kind: "run.cancelled".to_owned(),
-            capture: capture.to_owned(),
-            run: Some(run.id),
-            subject: None,
-            cause: Some(run.event),
-            data: format!(r#"{{"by":"{by}"}}"#),
-        });
     }
 }
 

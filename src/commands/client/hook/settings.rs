@@ -1,35 +1,61 @@
 //! Adds and removes our handlers in the JSON of an agent's settings. Edits splice the text, so everything else keeps
 //! its bytes, and removing the handlers restores the earlier text.
 
+mod comments;
+
 use std::ops::Range;
 
 use super::mapping::text_of;
 use super::question::elements;
 use crate::wire::json::{Kind, Value, scan, value_at};
+use comments::CommentedJson;
 
-/// The text of a settings file. It is always a valid JSON object.
+/// The text of a settings file. Apart from its comments, it is always a valid JSON object.
 pub(super) struct AgentSettings<'a> {
-    text: String,
+    json: CommentedJson,
     /// Recognizes the command of one of our handlers.
     is_ours: &'a dyn Fn(&str) -> bool,
 }
 
 impl<'a> AgentSettings<'a> {
-    pub(super) fn parse(text: &str, is_ours: &'a dyn Fn(&str) -> bool) -> Result<Self, String> {
-        let text = if text.trim().is_empty() { "{}\n" } else { text };
-        let root = scan(text.as_bytes()).map_err(|error| format!("it is not valid JSON: {error}"))?.root;
+    /// Parses the text. An agent that ignores a file with comments must not get hooks in one.
+    pub(super) fn parse(text: &str, allows_comments: bool, is_ours: &'a dyn Fn(&str) -> bool) -> Result<Self, String> {
+        let mut json = CommentedJson::new(text.to_owned());
+        if json.has_comments() && !allows_comments {
+            return Err("it has comments, which this agent does not accept".to_owned());
+        }
+        if json.plain().trim().is_empty() {
+            json.replace(0..text.len(), "{}\n");
+        }
+        let root = scan(json.plain().as_bytes()).map_err(|error| format!("it is not valid JSON: {error}"))?.root;
         if root.kind != Kind::Object || root.member("hooks").is_some_and(|hooks| hooks.kind != Kind::Object) {
             return Err("it must be a JSON object, and so must its member \"hooks\"".to_owned());
         }
-        Ok(Self { text: text.to_owned(), is_ours })
+        Ok(Self { json, is_ours })
     }
 
     pub(super) fn text(&self) -> &str {
-        &self.text
+        self.json.text()
     }
 
     fn root(&self) -> Option<Value<'_>> {
-        value_at(&self.text, self.text.len() - self.text.trim_start().len())
+        let plain = self.json.plain();
+        value_at(plain, plain.len() - plain.trim_start().len())
+    }
+
+    /// Returns the command of our handler of `hook`.
+    pub(super) fn command(&self, hook: &str) -> Option<String> {
+        let mut handlers = elements(self.root()?.member("hooks")?, hook).flat_map(|group| elements(group, "hooks"));
+        text_of(handlers.find(|handler| self.is_our_handler(*handler))?, "command")
+    }
+
+    /// Returns the setting that turns all hooks off, if the file has one.
+    pub(super) fn disabling_setting(&self) -> Option<&'static str> {
+        let root = self.root()?;
+        let is = |value: Option<Value<'_>>, kind| value.is_some_and(|value| value.kind == kind);
+        let enabled = root.member("hooksConfig").and_then(|config| config.member("enabled"));
+        let disabled = is(root.member("disableAllHooks"), Kind::True).then_some("disableAllHooks");
+        disabled.or(is(enabled, Kind::False).then_some("hooksConfig.enabled"))
     }
 
     fn is_our_handler(&self, handler: Value<'_>) -> bool {
@@ -41,37 +67,36 @@ impl<'a> AgentSettings<'a> {
     pub(super) fn set(&mut self, hook: &str, handler: &str) -> Result<(), String> {
         let root = self.root().ok_or("it is not valid JSON")?;
         let group = format!(r#"{{ "hooks": [{handler}] }}"#);
-        let (range, text) = match root.member("hooks").map(|hooks| (hooks, hooks.member(hook))) {
+        let edits = match root.member("hooks").map(|hooks| (hooks, hooks.member(hook))) {
             None => self.append(root, &format!("\"hooks\": {{\n  \"{hook}\": [{group}]\n}}"), 1),
             Some((hooks, None)) => self.append(hooks, &format!(r#""{hook}": [{group}]"#), 2),
             Some((_, Some(groups))) if groups.kind == Kind::Array => {
                 let mut handlers = groups.elements().flat_map(|group| elements(group, "hooks"));
                 match handlers.find(|handler| self.is_our_handler(*handler)) {
-                    Some(ours) => (ours.range(), handler.to_owned()),
+                    Some(ours) => vec![(ours.range(), handler.to_owned())],
                     None => self.append(groups, &group, 3),
                 }
             }
             Some(_) => return Err(format!("hooks.{hook} must be an array")),
         };
-        self.text.replace_range(range, &text);
+        edits.into_iter().for_each(|(range, text)| self.json.replace(range, &text));
         Ok(())
     }
 
-    /// Returns the edit that adds `item` to a container whose items are `depth` levels deep.
-    fn append(&self, container: Value<'_>, item: &str, depth: usize) -> (Range<usize>, String) {
-        let newline = if self.text.contains("\r\n") { "\r\n" } else { "\n" };
-        let line = |depth| format!("{newline}{}", "  ".repeat(depth));
+    /// Returns the edits that add `item` to a container whose items are `depth` levels deep, the last in the text
+    /// first. The item follows the comments at the container's end, so that they stay beside what they describe.
+    fn append(&self, container: Value<'_>, item: &str, depth: usize) -> Vec<(Range<usize>, String)> {
+        let line = |depth| format!("{}{}", self.json.newline(), "  ".repeat(depth));
         let item = format!("\n{item}").replace('\n', &line(depth));
-        match items(container).last() {
-            Some(last) => (last.end..last.end, format!(",{item}")),
-            None => (interior(container), item + &line(depth - 1)),
-        }
+        let Some(last) = items(container).pop() else { return vec![(interior(container), item + &line(depth - 1))] };
+        let end = self.json.after_comments(last.end..interior(container).end);
+        vec![(end..end, item), (last.end..last.end, ",".to_owned())]
     }
 
     /// Removes all of our handlers, with the containers that held nothing else.
     pub(super) fn remove(&mut self) {
         while let Some(range) = self.next_removal() {
-            self.text.replace_range(range, "");
+            self.json.replace(range, "");
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use super::alert::{Alert, AlertKind, attribute, excludes_relay, parse_time_ms, session_name};
+use super::alert::{Alert, AlertKind, attribute, event_key, excludes_relay, parse_zoned_time_ms, session_name};
 use crate::base::time::whole_ms;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::notice;
@@ -22,6 +22,9 @@ const ALERT_BYTES_MAX: usize = 16 << 20;
 const NAMES_MAX: usize = 10_000;
 /// The longest time in milliseconds that an alert is put off after the destination has refused it.
 const POSTPONE_MS_MAX: u64 = 300_000;
+/// How long a reported question stays listed after it began or expired, in milliseconds, unless `--max-age` is longer.
+/// A hook may hold a question for hours, and its message must still be cleared afterwards.
+const REPORTED_MS: u64 = 86_400_000;
 
 /// These agents ask in their terminal after a question's timeout, even if the event does not say so.
 const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];
@@ -93,9 +96,11 @@ impl Agenda {
             "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
             _ => return,
         };
-        let stated = parse_time_ms(&attrs.time);
+        let stated = parse_zoned_time_ms(&attrs.time);
         if self.phase == FeedPhase::Live && stated.is_some_and(|time| self.is_old(time, now_ms)) {
-            self.late += 1;
+            // A hook publishes its open question again after a reconnect.
+            let key = event_key(text);
+            self.late += usize::from(self.alerts.iter().all(|known| known.key != key));
             return;
         }
         // Any other live event counts as new, because the agent's clock may differ from this machine's.
@@ -179,10 +184,13 @@ impl Agenda {
         now_ms.saturating_sub(began_ms) > whole_ms(self.command.max_age)
     }
 
-    /// Drops the alerts that are older than `--max-age`, and logs every alert that was dropped unreported.
+    /// Drops the alerts that are too old, and logs every alert that was dropped unreported.
     pub(super) fn drop_old(&mut self, now_ms: u64) {
         let mut alerts = std::mem::take(&mut self.alerts);
-        let old = alerts.extract_if(.., |alert| self.is_old(alert.began_ms, now_ms));
+        let is_kept = |alert: &Alert| {
+            alert.is_reported && now_ms.saturating_sub(alert.expires_ms.unwrap_or(alert.began_ms)) <= REPORTED_MS
+        };
+        let old = alerts.extract_if(.., |alert| self.is_old(alert.began_ms, now_ms) && !is_kept(alert));
         let unsent = old.filter(|alert| !alert.is_reported && !alert.is_expired(now_ms)).count();
         let unsent = unsent + std::mem::take(&mut self.late);
         self.alerts = alerts;
@@ -207,10 +215,11 @@ impl Agenda {
         })
     }
 
-    pub(super) fn mark_reported(&mut self, reported: &[Alert]) {
+    /// Notes that a message has reported these alerts. `message_id` is empty unless that message will be cleared.
+    pub(super) fn mark_reported(&mut self, reported: &[Alert], message_id: &str) {
         for alert in &mut self.alerts {
             if reported.iter().any(|sent| sent.key == alert.key) {
-                (alert.is_reported, alert.event) = (true, String::new());
+                (alert.is_reported, alert.event, alert.message_id) = (true, String::new(), message_id.to_owned());
             }
         }
         self.alerts.retain(|alert| alert.kind.is_question() || !alert.is_reported);
@@ -308,6 +317,67 @@ mod tests {
         assert_eq!(due(&replayed), [AlertKind::RunFailed]);
         let live = agenda(FeedPhase::Live, &[old, recent, &expired]);
         assert_eq!((due(&live), live.late), (vec![AlertKind::RunFailed, AlertKind::Question], 1));
+    }
+
+    #[test]
+    fn an_old_event_is_dropped_in_every_notation_that_has_a_zone() {
+        for time in ["1767196800", "1767196800000", "2025-12-31 16:00+0100", "2025-12-31 16:00:00 UTC"] {
+            let failure = format!(r#""type":"run.failed","id":"a","time":"{time}""#);
+            for phase in [FeedPhase::Replaying, FeedPhase::Live] {
+                let mut agenda = agenda(phase, &[&failure]);
+                agenda.set_phase(FeedPhase::Live);
+                assert_eq!(due(&agenda), [], "{time}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_local_time_does_not_make_an_event_too_old() {
+        let failure = r#""type":"run.failed","id":"a","time":"2025-12-31 16:00:00""#;
+        for phase in [FeedPhase::Replaying, FeedPhase::Live] {
+            assert_eq!(agenda(phase, &[failure]).alerts.len(), 1);
+        }
+    }
+
+    #[test]
+    fn a_local_time_does_not_make_a_question_expire_early() {
+        for (time, expiry, expected) in [
+            ("2025-12-31T16:00:00", "2025-12-31T16:01:00", Some(NOW + 60_000)),
+            ("2026-01-01T02:00:00", "2026-01-01T00:01:00Z", Some(NOW + 60_000)),
+            ("2026-01-01T00:00:00Z", "2025-12-31T16:01:00", None),
+        ] {
+            let ask = format!(r#"{ASK},"time":"{time}","data":{{"expires_at":"{expiry}"}}"#);
+            assert_eq!(agenda(FeedPhase::Live, &[&ask]).alerts[0].expires_ms, expected, "{time}, {expiry}");
+        }
+    }
+
+    #[test]
+    fn a_prompt_and_a_label_that_are_cut_inside_an_emoji_are_unescaped() {
+        let started = r#""type":"session.started","data":{"label":"\u00e9\ud83d"}"#;
+        let mut agenda = agenda(FeedPhase::Live, &[started]);
+        agenda.command.capture = "redacted".to_owned();
+        agenda.apply(&format!(r#"{{"session":"s","agent":"a",{ASK},"data":{{"prompt":"a\nb \ud83d"}}}}"#), NOW);
+        let Alert { who, detail, .. } = &agenda.alerts[0];
+        assert_eq!((&**who, &**detail), ("a in é\u{fffd}", "a ↵ b \u{fffd}"));
+    }
+
+    #[test]
+    fn a_question_that_is_held_for_hours_is_reported_once_and_listed_until_it_closes() {
+        const HOUR: u64 = 3_600_000;
+        let data = r#"{"expires_at":"2026-01-01T12:00:00Z","needs_hold":true}"#;
+        let ask = format!(r#"{ASK},"time":"2026-01-01T00:00:00Z","data":{data}"#);
+        let announced = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
+        let mut agenda = agenda(FeedPhase::Live, &[&ask]);
+        assert_eq!((agenda.take_holds(NOW).len(), due(&agenda)), (1, vec![AlertKind::Question]));
+        agenda.mark_reported(&agenda.alerts.clone(), "message");
+        for (hours, members) in [(2, ask.as_str()), (11, TIMEOUT), (11, announced)] {
+            agenda.drop_old(NOW + hours * HOUR);
+            agenda.apply(&format!(r#"{{"session":"s","seq":1,{members}}}"#), NOW + hours * HOUR);
+            let listed: Vec<_> = agenda.alerts.iter().map(|alert| (alert.is_reported, &*alert.message_id)).collect();
+            assert_eq!((listed, agenda.late), (vec![(true, "message")], 0), "{members}");
+        }
+        agenda.drop_old(NOW + 25 * HOUR);
+        assert!(agenda.alerts.is_empty());
     }
 
     #[test]

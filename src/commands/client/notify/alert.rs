@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::base::time::whole_ms;
-use crate::commands::client::attributes::{EventAttributes, attribute_text};
+use crate::commands::client::attributes::{EventAttributes, attribute_text, readable_text};
 use crate::commands::terminal::printable;
 use crate::ops::config::{NotifyCommand, NotifyFormat};
 use crate::wire::json::{Kind, Value, value_at};
-use crate::wire::rfc3339;
+use crate::wire::timestamp;
 
 /// Maximum bytes of an agent's or a session's name in a message. A longer name is truncated.
 const NAME_BYTES_MAX: usize = 80;
@@ -67,6 +67,9 @@ pub(super) struct Alert {
     pub(super) expires_ms: Option<u64>,
     pub(super) needs_hold: bool,
     pub(super) is_reported: bool,
+    /// The sequence id of the ntfy message that reported it, if that message is cleared when its questions close.
+    #[serde(default)]
+    pub(super) message_id: String,
     /// Whether the destination has refused it.
     #[serde(skip)]
     pub(super) is_refused: bool,
@@ -89,13 +92,9 @@ impl Alert {
             AlertKind::RunFinished => member("summary"),
             _ => member("prompt"),
         };
-        // The time left is taken from the event alone, because the agent's clock may differ from this machine's.
-        let expiry = member("expires_at").and_then(|time| parse_time_ms(&time.string()?));
-        let expires_ms = expiry.map(|expiry| {
-            parse_time_ms(&attrs.time).map_or(expiry, |time| began_ms.saturating_add(expiry.saturating_sub(time)))
-        });
+        let expires_ms = member("expires_at").and_then(|expiry| expiry_ms(&attrs.time, &expiry.string()?, began_ms));
         let session = name.map_or_else(|| shown_name(&attrs.session), str::to_owned);
-        let prompt = member("prompt").map(attribute_text).unwrap_or_default();
+        let prompt = member("prompt").map(readable_text).unwrap_or_default();
         let request = prompt.split_once(" — ").map_or("", |(_, request)| request);
         Self {
             key: event_key(text),
@@ -108,13 +107,14 @@ impl Alert {
             request: request[..request.floor_char_boundary(REQUEST_BYTES_MAX)].to_owned(),
             epoch: attrs.position.map_or(0, |position| position.epoch),
             who: format!("{} in {session}", shown_name(&attrs.agent)),
-            detail: detail.map(|detail| shown(&attribute_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
+            detail: detail.map(|detail| shown(&readable_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
             began_ms,
             due_ms: began_ms + if kind.is_question() { whole_ms(command.after) } else { 0 },
             expires_ms: expires_ms.filter(|_| kind.is_question()),
             needs_hold: kind == AlertKind::Question && member("needs_hold").is_some_and(|hold| hold.kind == Kind::True),
             is_reported: false,
+            message_id: String::new(),
             is_refused: false,
         }
     }
@@ -133,7 +133,7 @@ impl Alert {
         let arguments = data.and_then(|data| data.member("args").or_else(|| data.member("args_redacted")));
         let main =
             arguments.and_then(|arguments| arguments.member("command").or_else(|| arguments.member("file_path")));
-        let is_quoted = main.map(attribute_text).is_some_and(|main| {
+        let is_quoted = main.map(readable_text).is_some_and(|main| {
             let rest = self.request.strip_prefix(&main[..main.floor_char_boundary(REQUEST_BYTES_MAX)]);
             // A description in parentheses or further lines may follow.
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('\n') || rest.starts_with(" ("))
@@ -181,14 +181,31 @@ fn shown(text: &str, bytes_max: usize) -> String {
     if start.len() == text.len() && end == line.len() { line } else { format!("{}…", &line[..end]) }
 }
 
-/// Parses an RFC 3339 time. A time before 1970 counts as invalid.
-pub(super) fn parse_time_ms(text: &str) -> Option<u64> {
-    u64::try_from(rfc3339::unix_ms(text)?).ok()
+/// Parses a time as the relay does. A time before 1970 counts as invalid.
+fn parse_time_ms(text: &str) -> Option<u64> {
+    u64::try_from(timestamp::unix_ms(text)?).ok()
+}
+
+/// Parses a time that has a zone, or a Unix time. A time before 1970 counts as invalid.
+pub(super) fn parse_zoned_time_ms(text: &str) -> Option<u64> {
+    u64::try_from(timestamp::zoned_unix_ms(text)?).ok()
+}
+
+/// Returns when a question that began at `began_ms` expires, on this machine's clock.
+fn expiry_ms(time: &str, expires_at: &str, began_ms: u64) -> Option<u64> {
+    let (time, expiry) = match (parse_zoned_time_ms(time), parse_zoned_time_ms(expires_at)) {
+        (Some(time), Some(expiry)) => (time, expiry),
+        // If both are local times, their difference is still right.
+        (None, None) => (parse_time_ms(time)?, parse_time_ms(expires_at)?),
+        (_, expiry) => return expiry,
+    };
+    // The time left is taken from the event alone, because the agent's clock may differ from this machine's.
+    Some(began_ms.saturating_add(expiry.saturating_sub(time)))
 }
 
 /// Returns the label in a `session.started` event, or else the last part of its working directory.
 pub(super) fn session_name(attrs: &EventAttributes<'_>) -> Option<String> {
-    let member = |name| attrs.data?.member(name).map(attribute_text).filter(|text| !text.is_empty());
+    let member = |name| attrs.data?.member(name).map(readable_text).filter(|text| !text.is_empty());
     let directory = || Some(shown_name(member("cwd")?.rsplit('/').find(|part| !part.is_empty())?));
     member("label").map(|label| shown_name(&label)).or_else(directory)
 }

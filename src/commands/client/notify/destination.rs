@@ -14,7 +14,7 @@ use super::message::HumanMessage;
 use crate::base::text;
 use crate::commands::client::backoff::Backoff;
 use crate::commands::client::notice;
-use crate::commands::http::{HttpClient, HttpSendError};
+use crate::commands::http::{HttpClient, HttpSendError, RelayRequest};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::ops::https;
@@ -96,6 +96,16 @@ impl Destination {
             Ok(body) => self.post(Vec::new(), &body),
             Err(error) => PostOutcome::unanswered(format!("cannot encode the message: {error}")),
         }
+    }
+
+    /// Asks ntfy to dismiss the message with this sequence id, and returns the response's status.
+    pub(super) fn clear(&self, sequence_id: &str) -> Result<u16, String> {
+        let (root, query) = self.target.split_at(self.target.find('?').unwrap_or(self.target.len()));
+        let target = format!("{root}{}/{sequence_id}/clear{query}", self.topic.as_deref().unwrap_or_default());
+        // Some proxies refuse a PUT without `Content-Length`.
+        let request = RelayRequest { body: Some(("text/plain", b"")), ..RelayRequest::new("PUT", &target) };
+        let response = self.http.send(request, self.authorization.as_deref());
+        response.map(|response| response.status().as_u16()).map_err(|error| describe(&error))
     }
 
     /// Posts an event with the headers of Standard Webhooks.
@@ -188,7 +198,7 @@ fn describe(error: &HttpSendError) -> String {
     format!("cannot reach the destination: {why}")
 }
 
-fn read_secret(source: &SecretSource, flag: &str) -> Result<String, String> {
+pub(in crate::commands::client) fn read_secret(source: &SecretSource, flag: &str) -> Result<String, String> {
     let content = match source {
         SecretSource::Value(value) => value.clone(),
         // The path is not shown, in case the secret itself was passed by mistake.

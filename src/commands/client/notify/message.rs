@@ -16,11 +16,14 @@ const LINK_BYTES_MAX: usize = 2000;
 /// Maximum bytes of escaped text for Slack, which refuses a section of more than 3,000 characters.
 const SLACK_BYTES_MAX: usize = 2900;
 
+#[derive(Default)]
 pub(super) struct HumanMessage {
     title: String,
     body: String,
     link: Option<String>,
     has_question: bool,
+    /// The id by which ntfy clears the message. A message that also reports a run has none, and stays.
+    sequence_id: Option<String>,
 }
 
 impl HumanMessage {
@@ -56,7 +59,12 @@ impl HumanMessage {
             body: lines.join("\n"),
             link: page.map(|page| page.join(if target.len() <= LINK_BYTES_MAX { &target } else { "/" })),
             has_question: !questions.is_empty(),
+            sequence_id: questions.first().filter(|_| runs.is_empty()).map(|first| first.key.clone()),
         }
+    }
+
+    pub(super) fn sequence_id(&self) -> Option<&str> {
+        self.sequence_id.as_deref()
     }
 
     /// Encodes the message for ntfy's JSON API.
@@ -70,9 +78,22 @@ impl HumanMessage {
             priority: u8,
             #[serde(skip_serializing_if = "Option::is_none")]
             click: Option<&'a str>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            sequence_id: Option<&'a str>,
         }
         let (priority, click) = (if self.has_question { 4 } else { 3 }, self.link.as_deref());
-        simd_json::to_string(&NtfyPublication { topic, title: &self.title, message: &self.body, priority, click })
+        let (title, message, sequence_id) = (&self.title, &self.body, self.sequence_id());
+        simd_json::to_string(&NtfyPublication { topic, title, message, priority, click, sequence_id })
+    }
+
+    /// Returns the message with which `setup` and `doctor` test a destination.
+    pub(super) fn test(page: Option<&RelayUrl>) -> Self {
+        Self {
+            title: "Test notification".to_owned(),
+            body: "aep-relay will tell you here when an agent waits or fails.".to_owned(),
+            link: page.map(|page| page.join("/")),
+            ..Self::default()
+        }
     }
 
     /// Encodes the message for a Slack incoming webhook. Slack parses neither markup nor mentions in `plain_text`.

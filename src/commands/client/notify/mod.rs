@@ -3,6 +3,7 @@
 //! One thread follows the relay's cursor (`follow.rs`) and updates the agenda (`agenda.rs`), which lists what is still
 //! to be reported. A second thread sends what is due. It consults the agenda again before each retry, so a question
 //! that is answered during an outage of the destination is never sent. A third thread holds questions (`hold.rs`).
+//! A fourth clears the ntfy messages of closed questions (`clear.rs`).
 //!
 //! With `--filter` there is no agenda. The first thread posts each event before it reads the next, so the backlog stays
 //! in the relay.
@@ -11,6 +12,7 @@
 
 mod agenda;
 mod alert;
+mod clear;
 mod destination;
 mod follow;
 mod hold;
@@ -37,6 +39,9 @@ use hold::HoldRequest;
 use message::HumanMessage;
 use state::StateFile;
 
+pub(super) use destination::read_secret;
+pub(super) use state::SAVE_INTERVAL;
+
 /// The types that open or close a question, or end a run.
 const WATCHED_TYPES: [&str; 5] = ["attention.*", "run.*", "session.*", "tool.*", "delegation.subagent.stopped"];
 
@@ -50,7 +55,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 /// Runs until it is interrupted, or until the relay or the destination refuses for good.
 pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
-    let link = Arc::new(RelayLink::configured(&command.url, config));
+    let link = Arc::new(RelayLink::configured_or_set_up(&command.url, config));
     let wish = subscription_args(command);
     let checked = validate(command).and_then(|()| {
         Ok((Destination::new(command)?, TailSubscription::new(&link, &wish).map_err(|error| error.to_string())?))
@@ -82,12 +87,36 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
             .and_then(|subscription| follow::run(&subscription, cursor, wants_names, &mut sink));
         report_feed.send(followed.map_err(|error| error.to_string()))
     })?;
-    let command = command.clone();
+    let (command, destination) = (command.clone(), Arc::new(destination));
+    if command.format == NotifyFormat::Ntfy {
+        let (notifier, destination, report) = (Arc::clone(&notifier), Arc::clone(&destination), report.clone());
+        let clear = move || report.send(clear::run(&notifier, &destination).map_err(|error| error.to_string()));
+        thread::Builder::new().name("clear".to_owned()).spawn(clear)?;
+    }
     thread::Builder::new().name("sender".to_owned()).spawn(move || {
         report.send(notifier.send_alerts(&command, &link, &destination).map_err(|error| error.to_string()))
     })?;
     failure.recv()??;
     Ok(0)
+}
+
+/// Checks a command's flags and destination, without connecting.
+pub(super) fn check_settings(command: &NotifyCommand) -> Result<(), String> {
+    validate(command)?;
+    if command.format == NotifyFormat::Json {
+        return Err("setup sends notifications only to ntfy or Slack; run `notify --format json` yourself".to_owned());
+    }
+    Destination::new(command).map(drop)
+}
+
+/// Sends one test message to the command's ntfy topic or Slack webhook.
+pub(super) fn send_test(command: &NotifyCommand) -> Result<(), String> {
+    match Destination::new(command)?.post_message(&HumanMessage::test(command.link.as_ref())) {
+        PostOutcome::Delivered => Ok(()),
+        PostOutcome::Rejected(status) => Err(format!("the destination refused it with status {status}")),
+        PostOutcome::Failed { why, .. } => Err(why),
+        PostOutcome::Gone => Err("the destination is gone (status 410)".to_owned()),
+    }
 }
 
 /// Refuses combinations of flags in which one would be ignored.
@@ -127,7 +156,7 @@ fn subscription_args(command: &NotifyCommand) -> TailWish {
     }
 }
 
-/// The state that the feed's thread and the sender share.
+/// The state that the threads share.
 struct Notifier {
     progress: Mutex<NotifyProgress>,
     changed: Condvar,
@@ -170,8 +199,12 @@ impl Notifier {
             progress.is_failing = !matches!(outcome, PostOutcome::Delivered);
             if matches!(outcome, PostOutcome::Delivered | PostOutcome::Rejected(_)) {
                 let NotifyProgress { agenda, state, .. } = &mut *progress;
-                agenda.mark_reported(&alerts);
+                let is_on_phone = command.format == NotifyFormat::Ntfy && matches!(outcome, PostOutcome::Delivered);
+                let id = message.as_ref().and_then(HumanMessage::sequence_id).filter(|_| is_on_phone);
+                agenda.mark_reported(&alerts, id.unwrap_or_default());
+                id.inspect(|id| state.add_uncleared(id));
                 state.save(agenda.alerts())?;
+                self.changed.notify_all();
             } else if matches!(outcome, PostOutcome::Failed { is_refusal: true, .. }) {
                 progress.agenda.postpone(&alerts, now_ms());
             }
@@ -223,7 +256,7 @@ impl EventSink for AgendaSink {
             }
         }
         state.advance(cursor, agenda.take_changed(), agenda.alerts())?;
-        self.notifier.changed.notify_one();
+        self.notifier.changed.notify_all();
         Ok(())
     }
 }

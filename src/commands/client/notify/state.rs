@@ -1,4 +1,4 @@
-//! The file of `notify --state`: a cursor, and the alerts that the events before it have left.
+//! The file of `notify --state`: a cursor, the alerts that the events before it have left, and the messages to clear.
 //!
 //! The file is replaced atomically, so a killed process leaves either the old or the new version.
 
@@ -18,8 +18,10 @@ use crate::commands::client::notice;
 const VERSION: u32 = 1;
 /// A larger file is refused.
 const FILE_BYTES_MAX: u64 = 256 << 20;
+/// Maximum number of messages that are still to be cleared. Above it, the oldest is left on the phone.
+const UNCLEARED_MAX: usize = 1000;
 /// How often the file is written if only the cursor moves. An older cursor just repeats events that changed nothing.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+pub(in crate::commands::client) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 struct SavedNotifyState<'a> {
@@ -28,12 +30,16 @@ struct SavedNotifyState<'a> {
     /// The flags that the alerts were selected and worded for.
     settings: String,
     alerts: Cow<'a, [Alert]>,
+    #[serde(default)]
+    uncleared: Cow<'a, [String]>,
 }
 
 pub(super) struct StateFile {
     path: Option<PathBuf>,
     settings: String,
     cursor: Option<String>,
+    /// The sequence ids of the ntfy messages that are still to be cleared, oldest first.
+    uncleared: Vec<String>,
     saved_at: Option<Instant>,
 }
 
@@ -41,10 +47,11 @@ impl StateFile {
     /// Opens the file, and returns its alerts. A missing or empty file means that this is the first run.
     pub(super) fn load(path: Option<PathBuf>, settings: String) -> io::Result<(Self, Vec<Alert>)> {
         let saved = path.as_deref().map(read).transpose()?.flatten();
-        let mut this = Self { path, settings, cursor: None, saved_at: None };
+        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), saved_at: None };
         let Some(saved) = saved else { return Ok((this, Vec::new())) };
         this.cursor = Some(saved.cursor);
         if saved.settings == this.settings {
+            this.uncleared = saved.uncleared.into_owned();
             return Ok((this, saved.alerts.into_owned()));
         }
         let unsent = saved.alerts.iter().filter(|alert| !alert.is_reported).count();
@@ -58,6 +65,21 @@ impl StateFile {
         self.cursor.as_deref()
     }
 
+    pub(super) fn uncleared(&self) -> &[String] {
+        &self.uncleared
+    }
+
+    pub(super) fn add_uncleared(&mut self, id: &str) {
+        if self.uncleared.len() >= UNCLEARED_MAX {
+            self.uncleared.remove(0);
+        }
+        self.uncleared.push(id.to_owned());
+    }
+
+    pub(super) fn remove_uncleared(&mut self, id: &str) {
+        self.uncleared.retain(|known| known != id);
+    }
+
     /// Moves the cursor. Writes the file if `is_urgent`, or if the last write is not recent.
     pub(super) fn advance(&mut self, cursor: &str, is_urgent: bool, alerts: &[Alert]) -> io::Result<()> {
         self.cursor = Some(cursor.to_owned());
@@ -67,8 +89,8 @@ impl StateFile {
 
     pub(super) fn save(&mut self, alerts: &[Alert]) -> io::Result<()> {
         let (Some(path), Some(cursor)) = (&self.path, self.cursor.clone()) else { return Ok(()) };
-        let saved =
-            SavedNotifyState { version: VERSION, cursor, settings: self.settings.clone(), alerts: alerts.into() };
+        let (settings, uncleared) = (self.settings.clone(), self.uncleared.as_slice().into());
+        let saved = SavedNotifyState { version: VERSION, cursor, settings, alerts: alerts.into(), uncleared };
         let json = simd_json::to_vec(&saved).map_err(io::Error::other)?;
         let mut next = path.as_os_str().to_owned();
         next.push(".next");

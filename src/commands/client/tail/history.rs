@@ -7,6 +7,7 @@ use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::commands::client::error::LinkError;
 use crate::commands::http::percent_encode;
 use crate::wire::json::{Value, value_at};
+use crate::wire::rfc3339;
 
 /// Maximum items per page of `/history`.
 const PAGE_ITEMS_MAX: usize = 1000;
@@ -27,7 +28,7 @@ pub(super) struct HistoryNotes {
 /// A session, with the time and the position of its last matching event.
 pub(super) struct LastMatch {
     pub(super) session: String,
-    pub(super) time: String,
+    pub(super) time_ms: Option<i64>,
     position: Option<EventPosition>,
 }
 
@@ -47,14 +48,15 @@ impl<'a> HistoryClient<'a> {
 
     /// Lists at least `count` sessions if there are that many, the most recently active first. Older relays ignore
     /// `since`.
-    pub(super) fn sessions(&mut self, count: usize, since: Option<&str>) -> Result<Vec<LastMatch>, LinkError> {
-        let since = since.map(|time| format!("&since={}", percent_encode(time))).unwrap_or_default();
+    pub(super) fn sessions(&mut self, count: usize, since_ms: Option<i64>) -> Result<Vec<LastMatch>, LinkError> {
+        let since = since_ms.and_then(rfc3339::format_ms);
+        let since = since.map(|time| format!("&since={}", percent_encode(&time))).unwrap_or_default();
         self.read_pages(&since, count, count, |page| {
             let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
             let ends = entries.filter_map(|entry| {
                 let latest = EventAttributes::read(entry.member("latest")?.text);
                 let session = entry.member("session")?.string()?.into_owned();
-                Some(LastMatch { session, time: latest.time.into_owned(), position: latest.position })
+                Some(LastMatch { session, time_ms: latest.time_ms(), position: latest.position })
             });
             ends.collect()
         })

@@ -9,7 +9,6 @@ use super::history::{HistoryClient, HistoryNotes, LastMatch};
 use super::subscription::TailSubscription;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
-use crate::wire::rfc3339::unix_ms;
 
 /// The latest of the events that were offered.
 pub(super) struct LatestEvents {
@@ -30,7 +29,7 @@ impl LatestEvents {
     /// Adds a candidate. The events of each session must be offered in order.
     pub(super) fn offer(&mut self, text: &str, attrs: &EventAttributes<'_>) {
         let time = self.times.entry(attrs.session.to_string()).or_insert(i64::MIN);
-        *time = unix_ms(&attrs.time).unwrap_or(i64::MIN).max(*time);
+        *time = attrs.time_ms().unwrap_or(i64::MIN).max(*time);
         self.offered += 1;
         self.events.insert((*time, self.offered), text.to_owned());
         if self.events.len() > self.count {
@@ -65,19 +64,17 @@ impl LatestEvents {
             return Ok(sample.into_iter().take(self.count).rev().map(|end| end.session).collect());
         }
         // The list is ordered by activity, not by `time`, so the sample only shows how far back to search.
-        let since = &sample[self.count - 1].time;
-        let candidates = history.sessions(usize::MAX, unix_ms(since).map(|_| since.as_str()))?;
-        let sampled: HashMap<_, _> = sample.iter().map(|end| (&end.session, unix_ms(&end.time))).collect();
+        let since_ms = sample[self.count - 1].time_ms;
+        let candidates = history.sessions(usize::MAX, since_ms)?;
+        let sampled: HashMap<_, _> = sample.iter().map(|end| (&end.session, end.time_ms)).collect();
         let mut sessions = Vec::new();
         for LastMatch { session, .. } in latest_first(candidates) {
             // If a session's clock was set back, `since` has hidden its last event.
             let last_time = match sampled.get(&session) {
                 Some(time) => *time,
-                None => {
-                    history.events(&session, 1)?.first().and_then(|text| unix_ms(&EventAttributes::read(text).time))
-                }
+                None => history.events(&session, 1)?.first().and_then(|text| EventAttributes::read(text).time_ms()),
             };
-            sessions.extend((last_time >= unix_ms(since)).then_some(session));
+            sessions.extend((last_time >= since_ms).then_some(session));
             if sessions.len() == self.count {
                 break;
             }
@@ -88,6 +85,6 @@ impl LatestEvents {
 }
 
 fn latest_first(mut ends: Vec<LastMatch>) -> Vec<LastMatch> {
-    ends.sort_by_cached_key(|end| Reverse(unix_ms(&end.time)));
+    ends.sort_by_key(|end| Reverse(end.time_ms));
     ends
 }

@@ -15,6 +15,8 @@ use super::hook::{self, HookCommand};
 use super::notify::{self, NotifyCommand};
 use super::scope::SettingScope;
 #[cfg(feature = "client")]
+use super::setup::{self, SetupCommand};
+#[cfg(feature = "client")]
 use crate::ops::config::generate::KubernetesCommand;
 #[cfg(feature = "client")]
 use crate::ops::config::setting::{ConfigError, Settings, Source};
@@ -24,6 +26,10 @@ use crate::ops::relay_url::RelayUrl;
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "a process has only one command")]
 pub(crate) enum Subcommand {
+    #[cfg(feature = "client")]
+    Setup(SetupCommand),
+    #[cfg(feature = "client")]
+    Doctor,
     #[cfg(feature = "client")]
     Hook(HookCommand),
     #[cfg(feature = "client")]
@@ -49,9 +55,13 @@ impl Subcommand {
             Self::Hook(command) => Some(&mut command.url),
             Self::Erase(command) => Some(&mut command.url),
             Self::Notify(command) => Some(&mut command.url),
-            Self::Kubernetes(_) | Self::ReloadThrough(_) | Self::CopySessions | Self::Migrate | Self::Restore(_) => {
-                None
-            }
+            Self::Setup(_)
+            | Self::Doctor
+            | Self::Kubernetes(_)
+            | Self::ReloadThrough(_)
+            | Self::CopySessions
+            | Self::Migrate
+            | Self::Restore(_) => None,
         }
     }
 }
@@ -81,6 +91,10 @@ pub(crate) struct CommandArguments {
 /// Defines each [`Subcommand`], with the settings that it reads.
 pub(super) fn commands() -> Vec<(Command, SettingScope)> {
     vec![
+        #[cfg(feature = "client")]
+        (setup::command(), SettingScope::Setup),
+        #[cfg(feature = "client")]
+        (setup::doctor(), SettingScope::Generate),
         #[cfg(feature = "client")]
         (hook::command(), SettingScope::Client),
         #[cfg(feature = "client")]
@@ -127,6 +141,10 @@ impl CommandArguments {
     pub(in crate::ops::config) fn read(matches: &ArgMatches) -> Self {
         let none = Self::default();
         match matches.subcommand() {
+            #[cfg(feature = "client")]
+            Some(("setup", given)) => Self { command: Some(Subcommand::Setup(SetupCommand::read(given))), ..none },
+            #[cfg(feature = "client")]
+            Some(("doctor", _)) => Self { command: Some(Subcommand::Doctor), ..none },
             #[cfg(feature = "client")]
             Some(("hook", given)) => Self { command: HookCommand::read(given).map(Subcommand::Hook), ..none },
             #[cfg(feature = "client")]

@@ -12,6 +12,12 @@ use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
 const DURATION_MAX: Duration = Duration::from_secs(86_400);
+/// Qwen Code stops listening to a hook after 60 seconds, whatever the hook's `timeout` is.
+const QWEN_CODE_WAIT_MAX: Duration = Duration::from_secs(58);
+/// Linux records a terminal's input only once in 8 seconds, so a user who is typing could count as away sooner.
+const AWAY_AFTER_MIN: Duration = Duration::from_secs(10);
+/// The default of `--wait-unattended` with `--wait-while-away`.
+const AWAY_UNATTENDED_WAIT: Duration = Duration::from_secs(2);
 /// A longer session prefix or machine name is refused.
 const NAME_BYTES_MAX: usize = 256;
 
@@ -25,7 +31,11 @@ pub(crate) enum CodingAgent {
 }
 
 impl CodingAgent {
-    const ALL: [Self; 4] = [Self::ClaudeCode, Self::Codex, Self::QwenCode, Self::GeminiCli];
+    pub(crate) const ALL: [Self; 4] = [Self::ClaudeCode, Self::Codex, Self::QwenCode, Self::GeminiCli];
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|agent| agent.name() == name)
+    }
 
     /// Returns the name used on the command line and in the `agent` attribute.
     pub(crate) const fn name(self) -> &'static str {
@@ -34,6 +44,14 @@ impl CodingAgent {
             Self::Codex => "codex",
             Self::QwenCode => "qwen-code",
             Self::GeminiCli => "gemini-cli",
+        }
+    }
+
+    /// Returns the longest wait after which the agent still applies a hook's decision.
+    const fn wait_max(self) -> Duration {
+        match self {
+            Self::QwenCode => QWEN_CODE_WAIT_MAX,
+            Self::ClaudeCode | Self::Codex | Self::GeminiCli => DURATION_MAX,
         }
     }
 }
@@ -45,6 +63,8 @@ pub(crate) enum HookAction {
     Publish,
     /// Receive the answers for this session. A hook that asks a question starts such a process.
     Listen(String),
+    /// Report the end of this session if its agent does not. A hook that begins a session starts such a process.
+    Monitor(String),
     /// Publish the stored events. A hook that runs out of time starts such a process.
     SendBacklog,
     /// Add the hooks to the agent's settings, with these flags in their command.
@@ -66,6 +86,8 @@ pub(crate) struct HookCommand {
     pub(crate) wait: Duration,
     /// How long a question waits unless a client holds it.
     pub(crate) unattended_wait: Option<Duration>,
+    /// With `--wait-while-away`: the time without terminal input after which the user counts as away.
+    pub(crate) away_after: Option<Duration>,
     /// How long a hook may take, not counting `wait`.
     pub(crate) timeout: Duration,
     /// Environment variables whose values are masked.
@@ -86,18 +108,24 @@ impl HookCommand {
             "install" => (HookAction::Install(given_flags(given)), value::<String>(given, "agent")?),
             "uninstall" => (HookAction::Uninstall, value(given, "agent")?),
             _ if value(given, "send-backlog") == Some(true) => (HookAction::SendBacklog, verb.to_owned()),
+            _ if let Some(session) = value(given, "monitor") => (HookAction::Monitor(session), verb.to_owned()),
             _ => (value(given, "listen-for").map_or(HookAction::Publish, HookAction::Listen), verb.to_owned()),
         };
         let secret_variables = given.try_get_many::<String>("secret-env").ok().flatten();
+        let agent = CodingAgent::named(&agent)?;
+        let waits_while_away = value(given, "wait-while-away") == Some(true);
+        let has_no_limit = waits_while_away && given.value_source("wait") == Some(ValueSource::DefaultValue);
+        let wait = if has_no_limit { DURATION_MAX } else { value(given, "wait").unwrap_or_default() };
         Some(Self {
             action,
-            agent: CodingAgent::ALL.into_iter().find(|known| known.name() == agent)?,
+            agent,
             url: value(given, "url").or_else(|| RelayUrl::parse("").ok())?,
             tls_ca: None,
             settings: value(given, "settings"),
             capture: value(given, "capture"),
-            wait: value(given, "wait").unwrap_or_default(),
-            unattended_wait: value(given, "wait-unattended"),
+            wait: wait.min(agent.wait_max()),
+            unattended_wait: value(given, "wait-unattended").or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
+            away_after: value(given, "away-after").filter(|_| waits_while_away),
             timeout: value(given, "timeout").unwrap_or_default(),
             secret_variables: secret_variables.into_iter().flatten().cloned().collect(),
             keeps_pii: value(given, "keep-pii").unwrap_or(false),
@@ -134,9 +162,12 @@ fn given_flags(given: &ArgMatches) -> Vec<String> {
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn options() -> [Arg; 8] {
+fn options() -> [Arg; 10] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
+    };
+    let idle_time = move |text: &str| {
+        duration(text).ok().filter(|time| *time >= AWAY_AFTER_MIN).ok_or("expected a duration from 10s to 24h")
     };
     let name = |text: &str| {
         let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
@@ -158,6 +189,14 @@ fn options() -> [Arg; 8] {
             .value_parser(duration),
         valued("wait-unattended", "DURATION", "End that wait after this time, such as 1s, if no watch page can answer")
             .value_parser(duration),
+        flag(
+            "wait-while-away",
+            "Wait only while the user is away from the terminal, by default as long as the agent allows",
+        ),
+        valued("away-after", "DURATION", "Time without input in the terminal after which the user counts as away")
+            .default_value("30s")
+            .requires("wait-while-away")
+            .value_parser(idle_time),
         valued("timeout", "DURATION", "How long to wait for the relay before letting the agent continue")
             .default_value("800ms")
             .value_parser(duration),
@@ -172,9 +211,15 @@ pub(super) fn command() -> Command {
     let url = || url_argument().long("url");
     let publish = |agent: CodingAgent, about: &'static str| {
         let listen = Arg::new("listen-for").long("listen-for").hide(true);
+        let monitor = Arg::new("monitor").long("monitor").hide(true);
         let send = Arg::new("send-backlog").long("send-backlog").action(ArgAction::SetTrue).hide(true);
         let help = format!("Example:\n  aep-relay hook {} < payload.json\n\n{PUBLISH_HELP}", agent.name());
-        Command::new(agent.name()).about(about).arg(url()).args(options()).args([listen, send]).after_help(help)
+        Command::new(agent.name())
+            .about(about)
+            .arg(url())
+            .args(options())
+            .args([listen, monitor, send])
+            .after_help(help)
     };
     let edit = |name: &'static str, about: &'static str| {
         let agent = Arg::new("agent").value_name("AGENT").required(true).help("The coding agent");
@@ -208,7 +253,7 @@ the decision. The exit status is always 0, so that a failure never blocks the ag
 
 const INSTALL_HELP: &str = "Examples:
   aep-relay hook install codex
-  aep-relay hook install qwen-code --capture redacted --wait-unattended 1s
+  aep-relay hook install qwen-code --capture redacted --wait-while-away
   aep-relay hook install claude-code --capture redacted --url https://relay.example --token-file agent.token
   aep-relay hook install codex --url https://relay.example --token-file team.token --session-prefix pay-
 

@@ -81,6 +81,12 @@ impl NotifyCommand {
     }
 }
 
+/// Parses the address of the watch page.
+pub(super) fn parse_link(text: &str) -> Result<RelayUrl, &'static str> {
+    let url = RelayUrl::parse(text).ok().filter(|url| !text.trim().is_empty() && url.socket().is_none());
+    url.ok_or("expected http://HOST[:PORT][/PATH] or https://..., without credentials, a query or a fragment")
+}
+
 pub(super) fn command() -> Command {
     let duration = |name, default: &'static str, help| {
         valued(name, "DURATION", help).default_value(default).value_parser(|text: &str| {
@@ -89,10 +95,6 @@ pub(super) fn command() -> Command {
         })
     };
     let file = |name, help| valued(name, "FILE", help).value_parser(value_parser!(PathBuf));
-    let link = |text: &str| {
-        let url = RelayUrl::parse(text).ok().filter(|url| !text.trim().is_empty() && url.socket().is_none());
-        url.ok_or("expected http://HOST[:PORT][/PATH] or https://..., without credentials, a query or a fragment")
-    };
     Command::new("notify")
         .about("Send a notification when an agent waits or fails")
         .args([
@@ -105,7 +107,7 @@ pub(super) fn command() -> Command {
                 .required(true)
                 .value_parser(["ntfy", "slack", "json"]),
             valued("link", "URL", "Address of the watch page. Messages link to it, and hooks wait for an answer there")
-                .value_parser(link),
+                .value_parser(parse_link),
             duration("after", "5s", "Report a question once it has been open for this long"),
             duration("max-age", "1h", "Do not report questions and runs that are older than this"),
             flag("finished", "Also report runs that have finished"),

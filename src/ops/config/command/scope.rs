@@ -18,6 +18,7 @@ pub(in crate::ops::config) enum SettingScope {
     CopySessions,
     Migrate,
     Demo,
+    Setup,
     Generate,
     Jwt,
 }
@@ -63,6 +64,7 @@ impl SettingScope {
                 "session-database-url-file",
             ],
             Self::Demo => &["port", "log", "log-format"],
+            Self::Setup => &["port"],
             Self::Generate => &[],
             Self::Jwt => &["config", "auth"],
         };

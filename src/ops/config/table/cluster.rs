@@ -31,25 +31,34 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "cluster-url",
         "URL",
         "default: no cluster",
-        "Comma-separated NATS servers through which the relays of a cluster share events: nats://host:port or \
-         tls://host:port",
+        "Comma-separated NATS servers through which relays share events: nats://host:port or tls://host:port",
     ),
-    row("cluster-name", "NAME", "default aep", "Name of the cluster. Relays with the same name share one NATS stream"),
-    row("relay-id", "NAME", "default: random", "Unique name of this relay in the cluster's list of members"),
-    row("cluster-domain", "NAME", "default: none", "JetStream domain that holds the stream, as with leaf nodes"),
+    row("cluster-name", "NAME", "default aep", "Relays with the same cluster name share the NATS stream AEP_<name>"),
+    row(
+        "relay-id",
+        "NAME",
+        "default: random",
+        "This relay's name in the cluster. Startup fails if a running relay has the same name",
+    ),
+    row(
+        "cluster-domain",
+        "NAME",
+        "default: none",
+        "JetStream domain that holds the stream. Set it when connecting through a leaf node",
+    ),
     row(
         "cluster-wait",
         "ON|OFF",
         "default off",
-        "If NATS is unreachable at startup, start anyway and stay not ready until it is there, instead of exiting",
+        "If NATS is unreachable at startup, answer 503 until it is reachable, instead of exiting",
     ),
     row("cluster-user", "NAME", "default: none", "NATS user name"),
     row(
         "cluster-password-file",
         "PATH",
         "default: none",
-        "File with the NATS password, as an alternative to AEP_CLUSTER_PASSWORD. Without --cluster-user, the \
-         password is sent as a NATS token",
+        "File with the NATS password, instead of AEP_CLUSTER_PASSWORD. Without --cluster-user, it is sent as a NATS \
+         token",
     ),
     row(
         "cluster-creds",
@@ -61,7 +70,7 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "cluster-ca",
         "PATH",
         "default: the system's CAs",
-        "PEM file with the CAs to trust for NATS. With this setting, the relay connects to NATS only over TLS",
+        "PEM file with the CAs to trust for NATS. Setting it makes TLS mandatory",
     ),
     row(
         "cluster-replicas",
@@ -74,20 +83,21 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "cluster-bytes",
         "BYTES",
         "default 4GiB",
-        "Maximum size of the cluster's NATS stream. Above this size, NATS discards the oldest events. If the \
-         size, age, storage or replicas are not set, an existing stream's values apply",
+        "Maximum size of the NATS stream, at least four times the max_payload of NATS. Above it, the oldest events \
+         are discarded. Unset size, age, storage and replicas follow an existing stream",
     ),
     row("cluster-age", "SECONDS", "default 86400", "How long NATS keeps the cluster's events"),
     row(
         "cluster-publish-time",
         "SECONDS",
         "default 10",
-        "How long to wait for NATS before answering requests with 503",
+        "How long to wait for NATS at startup, and before answering requests with 503",
     ),
     SettingRow {
         flag: "cluster-publish-bytes",
         heading: CLUSTER,
-        help: "Memory for events waiting to be stored in NATS. At this limit, publishers must wait",
+        help: "Memory for events waiting to be stored in NATS. Above half, high-volume publishers wait. At the limit, \
+               all publishers wait",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -100,14 +110,12 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "cluster-isolation-time",
         "SECONDS",
         "default 15",
-        "Close all SSE and WebSocket connections when this relay has been out of sync with NATS for this long. 0 \
-         keeps the connections open",
+        "Close all SSE and WebSocket connections when this relay lags this far behind NATS; 0 keeps them open",
     ),
     SettingRow {
         flag: "cluster-cold-bytes",
         heading: CLUSTER,
-        help: "Memory for the index of the sessions in NATS, which may use a third, and for old events that the relay \
-               loads from NATS",
+        help: "Memory for old events loaded from NATS and for the session index, which may use a third",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory { field: |limits| &mut limits.cluster_cold_bytes_max, min: |_, _| 3 << 20, why: "" },

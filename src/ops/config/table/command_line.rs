@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches, Command};
 use super::{SettingRow, rows};
 use crate::ops::config::command::arguments::CommandArguments;
 use crate::ops::config::command::scope::SettingScope;
-use crate::ops::config::command::{CliCommand, commands};
+use crate::ops::config::command::{CliCommand, SERVE, commands, groups};
 #[cfg(feature = "client")]
 use crate::ops::config::command::{arguments::Subcommand, target};
 #[cfg(feature = "client")]
@@ -17,7 +17,7 @@ use crate::ops::config::setting::Source;
 use crate::ops::config::setting::{ConfigError, Settings};
 
 /// The version, with the commit and target from `src/build.rs`.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
+pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
 
 /// The settings that `-h` shows, each with a one-line description.
 const COMMON: &[(&str, &str)] = &[
@@ -191,8 +191,9 @@ fn with_all_settings(error: clap::Error, arguments: Vec<OsString>) -> clap::Erro
     if error.kind() == ErrorKind::DisplayVersion {
         return error;
     }
-    let parser = if arguments.iter().any(|word| word == "-h") { brief(command()) } else { command() };
-    match_arguments(parser, arguments).err().unwrap_or(error)
+    let is_brief = arguments.iter().any(|word| word == "-h");
+    let parser = if is_brief { brief(command()) } else { command() };
+    match_arguments(groups::with_grouped_help(parser, is_brief), arguments).err().unwrap_or(error)
 }
 
 fn match_arguments(parser: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
@@ -225,8 +226,10 @@ pub(in crate::ops::config) fn command() -> Command {
 /// Builds a parser that accepts `settings` before or after any subcommand. Each subcommand gets its own definitions of
 /// them, so that its help lists those that it reads.
 fn command_with_settings(settings: &[&SettingRow]) -> Command {
-    let with_settings =
-        |(command, scope): (Command, SettingScope)| command.args(settings.iter().map(|row| row.argument_in(scope)));
+    let with_settings = |(command, scope): (Command, SettingScope)| {
+        let arguments: Vec<Arg> = settings.iter().map(|row| row.argument_of(&command, scope)).collect();
+        command.args(arguments)
+    };
     root_command().args(settings.iter().map(|row| row.argument())).subcommands(commands().map(with_settings))
 }
 
@@ -235,10 +238,13 @@ fn command_with_settings(settings: &[&SettingRow]) -> Command {
 #[must_use]
 pub fn documented_command() -> Command {
     let with_settings = |(command, scope): (Command, SettingScope)| {
-        command.args(rows().map(|row| row.argument_in(scope)).filter(|setting| !setting.is_hide_set()))
+        let arguments: Vec<Arg> = rows().map(|row| row.argument_of(&command, scope)).collect();
+        command.args(arguments.into_iter().filter(|setting| !setting.is_hide_set()))
     };
+    let mut subcommands: Vec<Command> = commands().map(with_settings).collect();
+    subcommands.sort_by_key(groups::position);
     let root = root_command().disable_help_subcommand(true).args(rows().map(|row| row.argument().global(false)));
-    root.subcommands(commands().map(with_settings))
+    root.subcommands(subcommands)
 }
 
 fn root_command() -> Command {
@@ -250,14 +256,14 @@ fn root_command() -> Command {
         .after_help(format!("{EXAMPLES}\n\n{NOTES}"))
 }
 
-/// Reduces the top-level help to the common settings, for `-h`.
+/// Reduces the server's help to the common settings, for `-h`.
 fn brief(parser: Command) -> Command {
-    parser.after_help(format!("{EXAMPLES}\n\n{BRIEF_NOTES}")).mut_args(|setting| {
-        match COMMON.iter().find(|(flag, _)| setting.get_id() == flag) {
-            Some((_, help)) => setting.help(*help).help_heading(None),
-            None => setting.hide(true),
-        }
-    })
+    let shorten = |setting: Arg| match COMMON.iter().find(|(flag, _)| setting.get_id() == flag) {
+        Some((_, help)) => setting.help(*help).help_heading(None),
+        None => setting.hide(true),
+    };
+    let parser = parser.after_help(format!("{EXAMPLES}\n\n{BRIEF_NOTES}"));
+    parser.mut_args(shorten).mut_subcommand(SERVE, |serve| serve.mut_args(shorten))
 }
 
 impl SettingRow {
@@ -286,7 +292,10 @@ impl SettingRow {
     }
 
     /// Returns the flag as a subcommand's help describes it.
-    fn argument_in(&self, scope: SettingScope) -> Arg {
+    fn argument_of(&self, command: &Command, scope: SettingScope) -> Arg {
+        if command.get_name() == SERVE {
+            return self.argument();
+        }
         let arg = self.argument().help_heading("Settings");
         match (scope, self.flag) {
             (SettingScope::Client, "host") => arg.help("Host of the relay, as an alternative to --url"),
@@ -295,6 +304,7 @@ impl SettingRow {
             (SettingScope::Operator, "admin") => {
                 arg.help("Connect to the admin API at this PORT or HOST:PORT, instead of --admin-url")
             }
+            (SettingScope::Setup, "port") => arg.help("Port of the relay on 127.0.0.1 [default: 8787]"),
             (SettingScope::Demo, "port") => arg.help("Port to listen on [AEP_PORT, default: any free port]"),
             _ if scope == SettingScope::Server || self.is_switch() || !scope.includes(self.flag) => arg.hide(true),
             (_, "data-dir") => arg.help(format!("The relay's data directory [AEP_DATA_DIR, {}]", self.default_text())),

@@ -25,7 +25,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "devices",
         heading: DEVICES,
-        help: "Enable the device relay: on or off",
+        help: "Enable the device relay",
         default: Some("default off"),
         reloadable: false,
         kind: SettingKind::Custom("ON|OFF"),
@@ -33,7 +33,8 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "device-policy",
         heading: DEVICES,
-        help: "File with the oldest protocol version that devices may use, such as {\"minimumVersion\":\"1.0\"}",
+        help: "File with the oldest protocol version that devices may use, such as {\"minimumVersion\":\"1.0\"}. Each \
+               registration rereads it, and fails if it is missing or invalid",
         default: Some("default: version 1.0"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
@@ -57,7 +58,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "database-url-file",
         heading: DEVICES,
-        help: "File that contains the PostgreSQL URL for accounts, as an alternative to AEP_DATABASE_URL",
+        help: "File with the PostgreSQL URL for accounts, instead of AEP_DATABASE_URL",
         default: Some("default: SQLite in the data directory"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
@@ -65,7 +66,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "device-failover",
         heading: DEVICES,
-        help: "Route devices only while this relay holds the lease, so that other relays can be its standbys: on or off",
+        help: "Route devices only while this relay holds the lease, so that other relays can be standbys",
         default: Some("default off"),
         reloadable: false,
         kind: SettingKind::Custom("ON|OFF"),
@@ -77,27 +78,21 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     count(
         "device-max-fragments",
-        "Maximum number of fragments in one WebSocket message. A device that sends more is disconnected",
+        "Maximum fragments in one WebSocket message. A device that sends more is disconnected (1009)",
         |limits| &mut limits.devices.fragments_max,
     ),
-    count(
-        "device-rate",
-        "Number of WebSocket frames per second that one device may send. Excess frames are dropped",
-        |limits| &mut limits.devices.frames_per_second,
-    ),
-    count(
-        "device-burst",
-        "Number of WebSocket frames that one device may send in a burst before the rate limit applies",
-        |limits| &mut limits.devices.frames_burst,
-    ),
-    seconds(
-        "device-register-time",
-        "Time allowed for a device to send its register frame after its WebSocket opens",
-        |limits| &mut limits.devices.register_time,
-    ),
+    count("device-rate", "Frames per second that one device may send. Excess frames are dropped", |limits| {
+        &mut limits.devices.frames_per_second
+    }),
+    count("device-burst", "Frames that one device may send in a burst before --device-rate applies", |limits| {
+        &mut limits.devices.frames_burst
+    }),
+    seconds("device-register-time", "Timeout for a device's register frame after its WebSocket opens", |limits| {
+        &mut limits.devices.register_time
+    }),
     seconds(
         "device-register-interval",
-        "Minimum time between registrations of one device. A registration that comes sooner is delayed",
+        "Minimum time between registrations of one device. Earlier ones are delayed",
         |limits| &mut limits.devices.register_interval,
     ),
     seconds(
@@ -114,35 +109,28 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     seconds("device-ping-interval", "How often to ping each device and check its idle timeout", |limits| {
         &mut limits.devices.ping_interval
     }),
-    seconds(
-        "device-silence-time",
-        "Idle timeout. A device that sends nothing for this long is disconnected",
-        |limits| &mut limits.devices.silence_time,
-    ),
+    seconds("device-silence-time", "Disconnect a device that sends nothing for this long", |limits| {
+        &mut limits.devices.silence_time
+    }),
     seconds(
         "device-grace-time",
         "How long a disconnected desktop is shown as reconnecting before it goes offline",
         |limits| &mut limits.devices.grace_time,
     ),
-    seconds(
-        "device-resume-time",
-        "How long an unused resume token stays valid. Devices present this token when they reconnect",
-        |limits| &mut limits.devices.resume_time,
-    ),
-    seconds(
-        "device-sweep-interval",
-        "How often the device relay removes expired resume tokens and timed-out calls from memory",
-        |limits| &mut limits.devices.sweep_interval,
-    ),
+    seconds("device-resume-time", "How long a device's resume token stays valid after its last use", |limits| {
+        &mut limits.devices.resume_time
+    }),
+    seconds("device-sweep-interval", "How often to remove expired resume tokens and calls from memory", |limits| {
+        &mut limits.devices.sweep_interval
+    }),
     seconds(
         "device-record-time",
-        "How long the relay waits for a desktop's final reply to a phone's call before it forgets the call",
+        "How long to wait for a desktop's final reply to a phone's call before forgetting the call",
         |limits| &mut limits.devices.call_time,
     ),
     count(
         "device-max-records",
-        "Maximum unanswered calls from one phone to desktops. Above it, the relay forgets the oldest call and no \
-         longer forwards replies to that call",
+        "Maximum unanswered calls per phone. Above it, the relay forgets the oldest call and ignores its replies",
         |limits| &mut limits.devices.calls_max,
     ),
     seconds(
@@ -158,7 +146,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     bytes(
         "device-event-bytes",
-        "Size above which an update counts as large. The relay queues only the newest large update for each phone",
+        "Size above which an update is large. Only the newest large update is queued for each phone",
         |limits| &mut limits.devices.event_bytes,
     ),
     count("device-max-updates", "Maximum updates queued per phone. Above it, the oldest is dropped", |limits| {
@@ -171,7 +159,8 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     bytes(
         "device-waiting-bytes",
-        "Maximum total bytes of updates queued for phones. Above it, new updates are dropped",
+        "Maximum total bytes of updates queued for phones. Above it, new updates are dropped. So are the updates of \
+         an account that exceeds its share",
         |limits| &mut limits.devices.waiting_bytes_max,
     ),
     count("device-max-devices", "Maximum devices per account. Adding another fails with status 409", |limits| {
@@ -179,7 +168,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     }),
     count(
         "device-max-history",
-        "How many status changes, such as going offline, the relay stores per device. Older ones are deleted",
+        "Status changes, such as going offline, stored per device. Older ones are deleted",
         |limits| &mut limits.devices.history_max,
     ),
     seconds("device-drain-time", "How long shutdown waits for pending account database queries", |limits| {

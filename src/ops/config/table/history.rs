@@ -22,13 +22,13 @@ pub(super) const HISTORY_ROWS: &[SettingRow] = &[
         "history",
         "ON|OFF",
         "default off",
-        "Keep activity events in --data-dir, so that they survive a restart or a crash",
+        "Keep activity events in --data-dir, so that they survive a restart or crash. Not allowed in a cluster",
     ),
     row(
         "history-bytes",
         "BYTES",
         "default 1GiB",
-        "Disk space for the history. Above it, the oldest events are removed",
+        "Disk space for the history, at least 1 MiB. Above it, the oldest events are removed",
     ),
     row("history-age", "SECONDS", "default 30d", "How long the history keeps an event after receiving it"),
 ];

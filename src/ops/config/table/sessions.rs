@@ -14,7 +14,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "sessions",
         heading: SESSIONS,
-        help: "Enable the session transport: on or off",
+        help: "Enable the session transport",
         default: Some("default off"),
         reloadable: false,
         kind: SettingKind::Custom("ON|OFF"),
@@ -22,7 +22,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "data-dir",
         heading: SESSIONS,
-        help: "Directory for the history, session and account databases. The relay creates it if it is missing",
+        help: "Directory for the history, session and account databases. It is created if missing",
         default: Some("default ./aep-relay-data"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
@@ -30,7 +30,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-database-url-file",
         heading: SESSIONS,
-        help: "File that contains the PostgreSQL URL for sessions, as an alternative to AEP_SESSION_DATABASE_URL",
+        help: "File with the PostgreSQL URL for sessions, instead of AEP_SESSION_DATABASE_URL. With a URL, the relay \
+               ignores delivery.db",
         default: Some("default: SQLite in the data directory"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
@@ -38,8 +39,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "store-name",
         heading: SESSIONS,
-        help: "Name of the store in PostgreSQL. Of the relays with the same name, one is active and the others are \
-               standbys",
+        help: "Name of the store in PostgreSQL: up to 63 lowercase letters, digits, hyphens or underscores. One relay \
+               per store is active and the others are standbys",
         default: Some("default default"),
         reloadable: false,
         kind: SettingKind::Custom("NAME"),
@@ -47,7 +48,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "lease-time",
         heading: SESSIONS,
-        help: "How long after the active relay last renewed its lease a standby takes over, from 1 to 300 seconds",
+        help: "Time from the active relay's last lease renewal until a standby takes over, 1 to 300 seconds. A longer \
+               lease survives longer database outages",
         default: Some("default 10"),
         reloadable: false,
         kind: SettingKind::Custom("SECONDS"),
@@ -55,7 +57,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-types",
         heading: SESSIONS,
-        help: "Event types to accept: standard (the types that the protocol defines) or open (any dotted name)",
+        help: "Event types to accept: standard (defined by the protocol) or open (any dotted name)",
         default: Some("default standard"),
         reloadable: false,
         kind: SettingKind::Custom("TYPES"),
@@ -63,7 +65,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-open",
         heading: SESSIONS,
-        help: "Maximum number of open sessions. Opening another one fails with 503",
+        help: "Maximum open sessions. Opening another fails with 503",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.open_sessions_max, max: limits::CONNECTIONS_MAX },
@@ -71,7 +73,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-subscriptions",
         heading: SESSIONS,
-        help: "Maximum number of subscriptions per session. Further requests are rejected",
+        help: "Maximum subscriptions per session. Further ones are rejected",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.session_subscriptions_max, max: COUNT_MAX },
@@ -79,7 +81,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-pending",
         heading: SESSIONS,
-        help: "Maximum number of unacknowledged deliveries per subscription. A full subscription takes no more events",
+        help: "Maximum unacknowledged deliveries per subscription. A full subscription takes no more events",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.session_pending_max, max: COUNT_MAX },
@@ -104,8 +106,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-idle-time",
         heading: SESSIONS,
-        help: "Time out a session after this long without an event; 0 disables the timeout. Tracked \
-               (at-least-once) subscriptions are kept",
+        help: "Time out a session after this long without an event, unless a connected worker holds a task; 0 \
+               disables this. Tracked subscriptions are kept",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { field: |limits| &mut limits.session_idle_time, range: DURATION_OR_ZERO_RANGE },
@@ -113,7 +115,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-recovery-time",
         heading: SESSIONS,
-        help: "How long a restarted relay keeps sessions open while it waits for their clients to reconnect",
+        help: "How long a restarted relay keeps sessions open for their clients to reconnect",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { field: |limits| &mut limits.session_recovery_time, range: DURATION_RANGE },
@@ -121,8 +123,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "subscription-expiry",
         heading: SESSIONS,
-        help: "End a tracked (at-least-once) subscription after this long without a client. With 0, the \
-               subscription ends when its session times out",
+        help: "End a tracked subscription after this long without a client. With 0, it ends when its session times \
+               out",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { field: |limits| &mut limits.subscription_expiry, range: EXPIRY_RANGE },
@@ -130,7 +132,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-dormant",
         heading: SESSIONS,
-        help: "Maximum number of tracked (at-least-once) subscriptions kept after their sessions time out. Above it, the oldest subscriptions expire early",
+        help: "Maximum tracked subscriptions kept after their sessions time out. Above it, the oldest expire early \
+               and their pending events become dead letters",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.dormant_subscriptions_max, max: COUNT_MAX },
@@ -138,7 +141,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-bytes",
         heading: SESSIONS,
-        help: "Memory for all session logs and pending deliveries. When it is full, the largest log is trimmed",
+        help: "Memory for session logs, subscriptions and pending deliveries. When it is full, the largest log is \
+               trimmed",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {

@@ -20,7 +20,7 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "tls-key",
         heading: "TLS",
-        help: "PEM file with the certificate's private key",
+        help: "PEM file with the unencrypted private key. It may be the certificate's file",
         default: Some("default: none"),
         reloadable: true,
         kind: SettingKind::Custom("PATH"),
@@ -36,7 +36,7 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "tls-ca",
         heading: "TLS",
-        help: "PEM file with the CA certificates that client commands, such as tail and top, use to verify the relay",
+        help: "PEM file with the CAs that commands such as tail and top trust",
         default: Some("default: the system's CAs"),
         reloadable: true,
         kind: SettingKind::Custom("PATH"),

@@ -1,4 +1,5 @@
-//! Validates an event by the reference relay's rules, which are looser than the schema (docs/protocol-activity.md §2).
+//! Validates an event by the reference relay's rules, which are looser than the schema
+//! (docs/reference/protocol-activity.md §2).
 //!
 //! This pass runs only after the schema check has failed, so valid events do not pay for it. It records which
 //! attributes the schema does not allow, because a capture ceiling must remove them.

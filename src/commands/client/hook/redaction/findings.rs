@@ -87,15 +87,16 @@ impl<'a> MaskedParts<'a> {
         masks
     }
 
-    /// Returns the first `length` bytes of the text with the masks applied.
-    pub(super) fn apply(&self, length: usize) -> String {
+    /// Returns the first `length` bytes of the text with the masks applied, and the text under each of those masks.
+    pub(super) fn apply(&self, length: usize) -> (String, Vec<String>) {
         let length = self.text.floor_char_boundary(length);
-        let (mut masked, mut copied) = (String::with_capacity(length), 0);
+        let (mut masked, mut hidden, mut copied) = (String::with_capacity(length), Vec::new(), 0);
         for (range, replacement) in self.joined().into_iter().take_while(|(range, _)| range.start < length) {
             masked.extend([&self.text[copied..range.start], replacement]);
             copied = range.end;
+            hidden.push(self.text[range].to_owned());
         }
-        masked + &self.text[copied.min(length)..length]
+        (masked + &self.text[copied.min(length)..length], hidden)
     }
 }
 

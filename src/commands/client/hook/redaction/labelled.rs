@@ -4,13 +4,15 @@ use std::collections::HashSet;
 
 use super::findings::{MaskedParts, run_length};
 use super::names::{
-    FlagForm, PROGRAM_FLAGS, has_program_flags, is_explicit_name, is_key_name, is_secret_flag, is_secret_name,
+    FlagForm, PROGRAM_FLAGS, has_program_flags, is_check_name, is_explicit_name, is_key_name, is_secret_flag,
+    is_secret_name,
 };
 use super::shapes::{
     converted_string, first_word, is_call, is_ordinary_name, is_port_mapping, is_setting, looks_like_password,
     looks_random, second_string, url_path,
 };
 use super::shell::{ShellRole, is_among, quoted_length};
+use super::source::SourceCode;
 use super::values::{ValueExtent, ValueMasker};
 
 /// Authentication schemes, which precede the secret in a header and stay visible.
@@ -29,12 +31,12 @@ const PAIR_PROGRAMS: &str = "artisan bun composer docker git gradle gradlew kube
 /// A masked label this far from the end of a value cannot extend the mask. Skipping it avoids a quadratic search.
 const OVERLAP_BYTES_MAX: usize = 512;
 
-pub(super) fn find(parts: &mut MaskedParts<'_>) {
+pub(super) fn find(parts: &mut MaskedParts<'_>, source: SourceCode) {
     let text = parts.text();
     let mut search = LabelSearch {
         text,
         expanded: expanded_variables(parts),
-        values: ValueMasker::new(parts),
+        values: ValueMasker::new(parts, source),
         programs: Vec::new(),
         is_program_doubtful: false,
         takes_pairs: false,
@@ -178,6 +180,9 @@ impl<'a> LabelSearch<'a, '_> {
         if !is_secret || operator == "::" || is_in_path || (operator == ":" && text[..word.start].ends_with("://")) {
             return None;
         }
+        if self.values.source().starts_block(parts, at) {
+            return None;
+        }
         let after = at + operator.len();
         let mut start = self.skip_spaces(after);
         let line = parts.line_after(start);
@@ -197,6 +202,7 @@ impl<'a> LabelSearch<'a, '_> {
             }
         }
         let is_unlabelled = match word.name {
+            "auth" if is_spaced && first_word(line).split([',', '/']).next().is_some_and(is_check_name) => true,
             _ if !is_ordinary_name(first_word(line)) || is_among(self.previous, PAIR_FLAGS) => false,
             _ if is_in_word && operator == ":" && !is_spaced => self.is_target(word, first_word(line)),
             "auth" => !is_login(first_word(line)) && first_word(line) != "bearer" && !is_parameter,

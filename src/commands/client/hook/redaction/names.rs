@@ -24,6 +24,8 @@ const OPEN_KEYS: &str = "cache foreign hash idempotency object partition primary
 /// First words of a flag that takes no value, such as `--no-password`.
 const SWITCHES: &str =
     "allow ask disable enable generate get ignore no print prompt require reset show skip use verify with";
+/// Further first words of a function that decides about access, such as `denyAll`.
+const CHECKS: &str = "check deny ensure has is permit";
 
 /// Words in the names of the settings that often follow a secret on its line.
 const SETTINGS: &str = "account action address client cmd code command data database db delete dir domain email \
@@ -72,6 +74,19 @@ pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
 pub(super) fn is_explicit_name(name: &str) -> bool {
     let joined = words(name).concat();
     EXPLICIT_ENDINGS.split(' ').any(|ending| joined.ends_with(ending))
+}
+
+/// Returns whether a name's secret may be one that a person chose, unlike a token or a key.
+pub(super) fn is_password_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    ["pass", "psk", "pw", "secret"].iter().any(|word| name.contains(word))
+}
+
+/// Returns whether a word names an access check, as `requireAdmin` does.
+pub(super) fn is_check_name(word: &str) -> bool {
+    let is_check = |first: &String| is_among(first, SWITCHES) || is_among(first, CHECKS);
+    word.bytes().all(|byte| byte.is_ascii_alphabetic())
+        && matches!(words(word).as_slice(), [first, _, ..] if is_check(first))
 }
 
 /// Returns whether a name such as `billing_key` holds a secret if its value looks random.

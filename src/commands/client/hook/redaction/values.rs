@@ -1,6 +1,7 @@
 //! Finds where a secret value ends, and masks it.
 //!
 //! In a command, a value is at most the literal text of one shell word. Separators and substitutions stay visible.
+//! In source code, only the strings of an expression are masked.
 
 use std::ops::Range;
 
@@ -8,8 +9,9 @@ use super::findings::{MaskedParts, has_shell_syntax, mask_at, run_length};
 use super::names::{is_secret_name, is_setting_name};
 use super::shapes::is_ordinary_name;
 use super::shell::{ShellRole, is_among, quoted_length};
+use super::source::SourceCode;
 
-/// A longer path is masked. Otherwise each label within it would start another search for its end.
+/// A longer path or expression is masked. Otherwise each label within it would start another search for its end.
 const VISIBLE_BYTES_MAX: usize = 1024;
 /// Extensions of the files that hold secrets.
 const EXTENSIONS: &str = "crt env json key p12 pem pfx txt yaml yml";
@@ -33,11 +35,12 @@ pub(super) struct ValueMasker<'a, 'b> {
     earlier: Vec<(Range<usize>, &'static str)>,
     /// Whether each byte of the text belongs to a masked value.
     masked: Vec<bool>,
+    source: SourceCode,
 }
 
 impl<'a, 'b> ValueMasker<'a, 'b> {
-    pub(super) fn new(parts: &'b mut MaskedParts<'a>) -> Self {
-        Self { earlier: parts.joined(), masked: vec![false; parts.text().len()], parts }
+    pub(super) fn new(parts: &'b mut MaskedParts<'a>, source: SourceCode) -> Self {
+        Self { earlier: parts.joined(), masked: vec![false; parts.text().len()], parts, source }
     }
 
     /// Returns whether a byte belongs to a masked value. A substitution within a value does not.
@@ -47,6 +50,10 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
 
     pub(super) fn parts(&self) -> &MaskedParts<'a> {
         self.parts
+    }
+
+    pub(super) fn source(&self) -> &SourceCode {
+        &self.source
     }
 
     /// Masks the value at `start`, and returns the end of the mask if there is one. If `is_doubtful`, the value may
@@ -63,6 +70,12 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
         if is_visible && pieces[0].len() <= VISIBLE_BYTES_MAX {
             return None;
         }
+        let pieces = match pieces.as_slice() {
+            [unquoted] if unquoted.start == start && unquoted.len() <= VISIBLE_BYTES_MAX => {
+                self.source.literals_in(self.parts, unquoted.clone()).unwrap_or(pieces)
+            }
+            _ => pieces,
+        };
         for piece in &pieces {
             let value = text[piece.clone()].trim_end().trim_end_matches("\\n");
             let first = piece.start + value.len() - value.trim_start().len();
@@ -194,6 +207,14 @@ fn assigned_name(text: &str) -> Option<&str> {
     (name.len() > 1 && run_length(rest.strip_prefix('=')?, "/_$") > 0).then_some(name)
 }
 
+/// Returns whether a value is `Bearer` and a placeholder, as in `Bearer ${user.token}`.
+fn is_header_template(value: &str) -> bool {
+    let name = value
+        .strip_prefix("Bearer ")
+        .and_then(|rest| rest.trim_start_matches('$').strip_prefix('{')?.strip_suffix('}'));
+    name.is_some_and(|name| name.is_empty() || (run_length(name, "_.") == name.len() && is_secret_name(name)))
+}
+
 /// Returns whether a value only refers to a secret, or is a path or another argument that the approver must see.
 pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
     let is_variable = |name: &str| {
@@ -214,5 +235,10 @@ pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
     // `my.secret.key` is more likely the secret itself.
     let is_file = is_file && !(value.ends_with(".key") && value.matches('.').count() > 1 && !value.contains('/'));
     let is_url = is_detached && value[run_length(value, "+")..].starts_with("://");
-    is_reference || is_path || is_file || is_url || is_among(value, "true false null None { [ ${{ {{ * . .. ~")
+    is_reference
+        || is_header_template(value)
+        || is_path
+        || is_file
+        || is_url
+        || is_among(value, "true false null None { [ ${{ {{ * . .. ~")
 }

@@ -11,6 +11,7 @@ use crate::base::time::whole_ms;
 use crate::commands::client::hook::content::ContentFilter;
 use crate::commands::client::hook::mapping::{DraftEvent, HookInput, json};
 use crate::commands::client::hook::question::AgentQuestion;
+use crate::commands::client::hook::terminal_question::CODEX_INPUT_TOOL;
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
 use crate::wire::json::ObjectWriter;
@@ -60,6 +61,8 @@ pub(crate) enum QuestionEnd<'a> {
     TimedOut,
     /// No client held the question within `--wait-unattended`.
     Unattended,
+    /// The user has returned to the terminal, with `--wait-while-away`.
+    UserReturned,
     /// The relay cannot deliver an answer, for this reason.
     Unreachable(&'a str),
     /// The agent no longer waits for an answer, for this reason.
@@ -155,6 +158,7 @@ impl LockedSession<'_> {
             QuestionEnd::Answered(..) => "the question was answered there",
             QuestionEnd::TimedOut => "no answer arrived in time",
             QuestionEnd::Unattended => "no watch page or notifier is there to answer",
+            QuestionEnd::UserReturned => "the user has returned to the terminal",
             QuestionEnd::Unreachable(reason) | QuestionEnd::Dismissed(reason) => reason,
         }
         .to_owned();
@@ -174,12 +178,13 @@ impl LockedSession<'_> {
                 let (answered, _) = self.emit(&DraftEvent { cause, ..event("attention.answered", json(data)) });
                 DraftEvent { cause: Some(answered), ..resolved("answered", "") }
             }
-            QuestionEnd::TimedOut | QuestionEnd::Unattended => {
+            QuestionEnd::TimedOut | QuestionEnd::Unattended | QuestionEnd::UserReturned => {
                 event("attention.timeout", format!(r#"{{"after_ms":{waited},{IN_TERMINAL}}}"#))
             }
             QuestionEnd::Unreachable(_) => resolved("dismissed", &format!(",{IN_TERMINAL}")),
             QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
         };
+        self.state.is_handed_over |= !matches!(end, QuestionEnd::Answered(..) | QuestionEnd::Dismissed(_));
         self.emit(&last);
     }
 
@@ -209,6 +214,7 @@ impl LockedSession<'_> {
             self.close_question(&id, &QuestionEnd::Unreachable("the relay was too slow"));
         }
         let (topic, subagent) = (input.topic(), input.subagent());
+        let call = input.word("tool_use_id").and_then(|id| self.state.calls.iter().find(|call| call.id == id));
         let is_settled = |open: &&OpenQuestion| {
             let (is_own, is_in_terminal) = (open.subagent == subagent, open.stage == QuestionStage::InTerminal);
             match input.name.as_str() {
@@ -216,14 +222,26 @@ impl LockedSession<'_> {
                 "Stop" | "StopFailure" | "Interrupt" | "SubagentStop" => is_own,
                 "UserPromptSubmit" | "SessionStart" => is_in_terminal,
                 "ElicitationResult" => is_own && (open.topic == topic || is_in_terminal),
-                // Claude Code can show its own dialog while the hook waits. Codex cannot, so there a finished call
-                // with the same arguments is a different call.
+                // Codex runs calls in parallel, so one can finish while the user is asked about another.
+                "PostToolUse" if input.agent == CodingAgent::Codex => {
+                    let is_other_call = call.zip(open.event.cause.as_ref()).is_some_and(|(call, id)| call.event != *id);
+                    is_own && is_in_terminal && !is_other_call
+                }
+                // A request for input that Codex refuses has no result.
+                "PreToolUse" if input.agent == CodingAgent::Codex => {
+                    is_own && is_in_terminal && open.event.subject.as_deref() == Some(CODEX_INPUT_TOOL)
+                }
+                // Claude Code can show its own dialog while the hook waits. Other agents cannot, so there a finished
+                // call with the same arguments is a different call.
                 "PostToolUse" | "PostToolUseFailure" | "PermissionDenied" => {
                     is_own && (is_in_terminal || (open.topic == topic && input.agent == CodingAgent::ClaudeCode))
                 }
                 // Qwen Code announces a call once it is approved.
                 "PreToolUse" if input.agent == CodingAgent::QwenCode => is_in_terminal && open.topic == topic,
                 "Notification" if input.agent == CodingAgent::QwenCode => is_in_terminal && input.is_idle_notice(),
+                "Notification" if input.word("notification_type").as_deref() == Some("agent_completed") => {
+                    open.topic == "agent_needs_input"
+                }
                 // Gemini CLI asks one question at a time, and calls its model only when none is open.
                 "Notification" | "PreCompact" => input.agent == CodingAgent::GeminiCli,
                 _ => false,

@@ -1,0 +1,98 @@
+//! The background process that reports the ends for which an agent runs no hook.
+//!
+//! A closed terminal kills an agent without a `SessionEnd`, and a failed turn of Codex has no `Stop`. So each session
+//! has a monitor from its first prompt to its end. A reboot kills monitors too, so a new monitor first ends the
+//! sessions that have lost both their agent and their monitor.
+
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::time::Duration;
+use std::{io, thread};
+
+use super::content::ContentPolicy;
+use super::delivery::BacklogDelivery;
+use super::mapping::HookInput;
+use super::process::{AgentProcess, KnownClient, SessionProcesses};
+use super::session::{LockedSession, SessionFiles};
+use super::{HookResult, watchdog};
+use crate::commands::client::link::RelayLink;
+use crate::ops::config::{Config, HookCommand};
+use crate::ops::platform::is_linux;
+
+/// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes.
+pub(super) fn processes_of(input: &HookInput<'_>) -> Option<SessionProcesses> {
+    if !matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") || !input.subagent().is_empty() {
+        return None;
+    }
+    AgentProcess::find(input).map(AgentProcess::into_session_processes)
+}
+
+/// Starts the session's monitor unless it is running. The caller holds the session's lock.
+pub(super) fn start(files: &SessionFiles) -> io::Result<()> {
+    let Some(lock) = files.lock_monitor()? else { return Ok(()) };
+    // The monitor inherits its lock as standard input.
+    watchdog::start_in_background(&format!("--monitor={}", files.session), lock.into())
+}
+
+/// Monitors a session until it has ended.
+pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
+    let files = SessionFiles::new(command, session)?;
+    let (link, policy) = (RelayLink::configured(&command.url, config), ContentPolicy::new(command, config));
+    let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy: &policy };
+    // Other systems start `ps` for each check.
+    let interval = Duration::from_secs(if is_linux() { 1 } else { 3 });
+    // Sending waits for a relay that is down, so it runs in threads. The process exits once they have finished.
+    thread::scope(|scope| {
+        let send = || drop(scope.spawn(|| drop(delivery.drain())));
+        if end_lost_sessions(command, &files, &policy) {
+            send();
+        }
+        let (mut was_gone, mut client) = (false, KnownClient::default());
+        loop {
+            thread::sleep(interval);
+            let mut session = files.lock(false)?;
+            session.end_failed_runs(policy.events());
+            // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
+            let is_gone = is_gone(&session, &mut client);
+            if is_gone && was_gone {
+                session.end_without_hook(policy.events());
+            }
+            was_gone = is_gone;
+            if save_events(&mut session)? {
+                send();
+            }
+            if session.processes().is_none() {
+                // The next hook that gets the session's lock must see that there is no monitor.
+                return Ok(File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?);
+            }
+        }
+    })
+}
+
+/// Saves a session if it has new events, and returns whether it has. A monitor can outlive an upgrade, and saving
+/// discards what only the newer hooks can read.
+fn save_events(session: &mut LockedSession<'_>) -> io::Result<bool> {
+    Ok(session.has_unsaved_events() && !session.save()?.events.is_empty())
+}
+
+/// Returns whether a session has lost its agent, or waits for an answer that no terminal can give. Codex's daemon
+/// continues a turn without a terminal, and runs `SessionEnd` itself once a session without one is idle.
+fn is_gone(session: &LockedSession<'_>, client: &mut KnownClient) -> bool {
+    session.processes().is_some_and(|processes| {
+        processes.has_agent_exited() || (session.awaits_answer() && processes.have_clients_exited(client))
+    })
+}
+
+/// Ends this installation's sessions that are gone and have no monitor. Returns whether there were any. A session that
+/// cannot be ended is left for the next monitor.
+fn end_lost_sessions(command: &HookCommand, own: &SessionFiles, policy: &ContentPolicy) -> bool {
+    let end = |name: &String| -> HookResult<bool> {
+        let files = SessionFiles::new(command, name)?;
+        let mut session = files.lock(false)?;
+        if files.lock_monitor()?.is_some() && is_gone(&session, &mut KnownClient::default()) {
+            session.end_without_hook(policy.events());
+        }
+        Ok(save_events(&mut session)?)
+    };
+    own.monitored_sessions().iter().filter(|name| end(name).unwrap_or(false)).count() > 0
+}

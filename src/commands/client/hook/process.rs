@@ -1,0 +1,135 @@
+//! Finds the agent's process and the terminals in which its user types.
+//!
+//! Agents start their hooks without a controlling terminal, so the hook looks at its ancestors. Codex normally runs
+//! the sessions of all its terminals in one daemon, which does not tell a hook the terminal of its session.
+
+mod table;
+
+use std::path::{Path, PathBuf};
+use std::{fs, iter};
+
+use serde::{Deserialize, Serialize};
+
+use super::mapping::HookInput;
+use super::{agents, transcript};
+use crate::ops::config::CodingAgent;
+use crate::ops::platform::read_proc;
+use table::{ProcessEntry, ProcessIdentity};
+
+/// How many of the hook's ancestors may be the agent. A shell and a wrapper can lie between the two.
+const ANCESTORS_MAX: usize = 3;
+
+/// The process that runs a session.
+pub(super) struct AgentProcess {
+    process: ProcessEntry,
+    /// If the process is Codex's daemon: the Codex processes in terminals. Each can show the session.
+    clients: Vec<ProcessEntry>,
+}
+
+/// What a session needs in order to continue.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SessionProcesses {
+    agent: ProcessIdentity,
+    /// Whether the agent is Codex's daemon and was used from a terminal.
+    has_clients: bool,
+}
+
+/// The last known client of Codex's daemon. All processes are searched only after it has exited.
+#[derive(Default)]
+pub(super) struct KnownClient(Option<ProcessIdentity>);
+
+impl AgentProcess {
+    /// Returns the agent that has started this hook, if it is recognized.
+    pub(super) fn find(input: &HookInput<'_>) -> Option<Self> {
+        let parent = table::read(std::os::unix::process::parent_id());
+        let mut ancestors = iter::successors(parent, |child| table::read(child.parent)).take(ANCESTORS_MAX);
+        let process = ancestors.find(|ancestor| runs_agent(&ancestor.arguments, input.agent))?;
+        let is_daemon = input.agent == CodingAgent::Codex
+            && process.has_argument("app-server")
+            && process.arguments.iter().any(|argument| argument.starts_with("--listen"));
+        let has_clients = is_daemon && transcript::began_in_terminal(input) != Some(false);
+        Some(Self { process, clients: if has_clients { codex_clients() } else { Vec::new() } })
+    }
+
+    /// Returns whether the agent is `codex exec`, which refuses a command instead of asking its user.
+    pub(super) fn has_no_prompt(&self, input: &HookInput<'_>) -> bool {
+        // The word can also be a flag's value, or part of a prompt that `ps` has split.
+        input.agent == CodingAgent::Codex
+            && (self.process.has_argument("exec") || self.process.has_argument("e"))
+            && transcript::began_in_terminal(input) != Some(true)
+    }
+
+    /// Returns the devices of the terminals in which the agent may ask.
+    pub(super) fn terminals(&self) -> Vec<PathBuf> {
+        iter::once(&self.process).chain(&self.clients).filter_map(|process| process.terminal.clone()).collect()
+    }
+
+    /// Returns whether the agent is Codex's daemon and is used from a terminal.
+    pub(super) const fn has_clients(&self) -> bool {
+        !self.clients.is_empty()
+    }
+
+    pub(super) fn into_session_processes(self) -> SessionProcesses {
+        SessionProcesses { has_clients: self.has_clients(), agent: self.process.identity }
+    }
+}
+
+impl SessionProcesses {
+    pub(super) fn has_agent_exited(&self) -> bool {
+        self.agent.has_exited()
+    }
+
+    /// Returns whether the session runs in a daemon that has no terminal left. Any terminal can show any session.
+    pub(super) fn have_clients_exited(&self, known: &mut KnownClient) -> bool {
+        if self.has_clients && known.0.as_ref().is_none_or(ProcessIdentity::has_exited) {
+            known.0 = codex_clients().pop().map(|client| client.identity);
+        }
+        self.has_clients && known.0.is_none()
+    }
+}
+
+/// Returns whether a command line starts the agent, directly or through a JavaScript runtime.
+fn runs_agent(arguments: &[String], agent: CodingAgent) -> bool {
+    let file_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_lowercase();
+    let mut words = arguments.iter().filter(|word| !word.starts_with('-'));
+    let program = match words.next() {
+        Some(runtime) if ["node", "nodejs", "bun"].contains(&file_name(runtime).as_str()) => words.next(),
+        program => program,
+    };
+    let name = agents::program_name(agent);
+    // A wrapper such as `claude-hook.js` must not match, because its exit would end the session.
+    program.is_some_and(|path| {
+        let file = file_name(path);
+        let stem = file.split('.').next().unwrap_or_default();
+        let is_named = stem.strip_prefix(name).is_some_and(|rest| {
+            rest.is_empty() || ["-x86_64-", "-aarch64-"].iter().any(|target| rest.starts_with(target))
+        });
+        let is_entry_point = ["cli", "cli-entry", "index"].contains(&stem);
+        is_named
+            || (is_entry_point && path.contains(&format!("/{}/", agent.name())))
+            || path.contains(&format!("/{name}/versions/"))
+    })
+}
+
+/// Returns the terminals of the clients of this hook's Codex daemon.
+pub(super) fn codex_terminals() -> Vec<PathBuf> {
+    codex_clients().into_iter().filter_map(|client| client.terminal).collect()
+}
+
+/// Returns the user's Codex processes that read a terminal and share this hook's daemon.
+fn codex_clients() -> Vec<ProcessEntry> {
+    let own_home = codex_home("self");
+    let mut clients = table::in_terminals();
+    clients.retain(|client| runs_agent(&client.arguments, CodingAgent::Codex));
+    clients.retain(|client| codex_home(&client.identity.pid.to_string()).is_none_or(|home| Some(home) == own_home));
+    clients
+}
+
+/// Returns the `CODEX_HOME` of a process below `/proc`, if its environment is readable. Each home has its own daemon.
+fn codex_home(process: &str) -> Option<PathBuf> {
+    let environment = read_proc(&format!("{process}/environ"))?;
+    let variable = |prefix: &str| environment.split('\0').find_map(|entry| entry.strip_prefix(prefix));
+    let named = variable("CODEX_HOME=").map(PathBuf::from);
+    let home = named.or_else(|| Some(Path::new(variable("HOME=")?).join(".codex")))?;
+    Some(fs::canonicalize(&home).unwrap_or(home))
+}

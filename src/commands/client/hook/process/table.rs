@@ -1,0 +1,121 @@
+//! Reads the system's table of processes: from `/proc` on Linux, and from `ps` on other systems.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::ops::platform::{is_linux, read_proc};
+
+/// Identifies a process even after its id has been reused or the machine has rebooted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ProcessIdentity {
+    pub(super) pid: u32,
+    /// The start time, in a form that is only compared.
+    started: String,
+}
+
+impl ProcessIdentity {
+    pub(super) fn has_exited(&self) -> bool {
+        if is_linux() {
+            return read_stat(self.pid).is_none_or(|stat| stat.identity != *self);
+        }
+        // A failure to run `ps` says nothing about the process.
+        run_ps(&["-p", &self.pid.to_string()]).is_ok_and(|found| found.iter().all(|entry| entry.identity != *self))
+    }
+}
+
+/// A process that has not exited.
+pub(super) struct ProcessEntry {
+    pub(super) identity: ProcessIdentity,
+    pub(super) parent: u32,
+    pub(super) arguments: Vec<String>,
+    /// The controlling terminal, unless the process is known to read its input from elsewhere.
+    pub(super) terminal: Option<PathBuf>,
+}
+
+impl ProcessEntry {
+    pub(super) fn has_argument(&self, word: &str) -> bool {
+        self.arguments.iter().any(|argument| argument == word)
+    }
+}
+
+/// Returns the process with this id.
+pub(super) fn read(pid: u32) -> Option<ProcessEntry> {
+    if is_linux() { read_stat(pid).map(with_details) } else { run_ps(&["-p", &pid.to_string()]).ok()?.pop() }
+}
+
+/// Returns this user's processes that read a terminal.
+pub(super) fn in_terminals() -> Vec<ProcessEntry> {
+    let has_terminal = |entry: &ProcessEntry| entry.terminal.is_some();
+    if !is_linux() {
+        return run_ps(&["-x"]).unwrap_or_default().into_iter().filter(has_terminal).collect();
+    }
+    let user_of = |process: &str| {
+        let status = read_proc(&format!("{process}/status"))?;
+        status.lines().find(|line| line.starts_with("Uid:")).map(str::to_owned)
+    };
+    let user = user_of("self");
+    let files = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let all = files.filter_map(|file| read_stat(file.file_name().to_str()?.parse().ok()?));
+    let own = all.filter(|entry| has_terminal(entry) && user_of(&entry.identity.pid.to_string()) == user);
+    own.map(with_details).filter(has_terminal).collect()
+}
+
+/// Reads `/proc/PID/stat`, which has everything but the arguments.
+fn read_stat(pid: u32) -> Option<ProcessEntry> {
+    let stat = read_proc(&format!("{pid}/stat"))?;
+    // The fields follow the program's name, which may contain any character.
+    let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+    let (state, parent, device, ticks) = (*fields.first()?, fields.get(1)?, fields.get(4)?, fields.get(19)?);
+    if state == "Z" {
+        return None;
+    }
+    let boot = read_proc("sys/kernel/random/boot_id").unwrap_or_default();
+    let device: i32 = device.parse().ok()?;
+    let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xfff00));
+    let terminal = match (major, minor) {
+        (136, number) => Some(format!("/dev/pts/{number}").into()),
+        (4, number @ ..64) => Some(format!("/dev/tty{number}").into()),
+        _ => None,
+    };
+    let identity = ProcessIdentity { pid, started: format!("{} {ticks}", boot.trim()) };
+    Some(ProcessEntry { identity, parent: parent.parse().ok()?, arguments: Vec::new(), terminal })
+}
+
+/// Adds the arguments to the result of [`read_stat`], and removes a terminal that is not the standard input.
+fn with_details(mut entry: ProcessEntry) -> ProcessEntry {
+    let pid = entry.identity.pid;
+    let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    entry.arguments = String::from_utf8_lossy(&command_line).split('\0').map(str::to_owned).collect();
+    // An editor that was started from a shell passes that terminal on to its agent.
+    if let Ok(input) = fs::read_link(format!("/proc/{pid}/fd/0")) {
+        entry.terminal.take_if(|terminal| *terminal != input && input.as_os_str() != "/dev/tty");
+    }
+    entry
+}
+
+/// Returns the processes that `ps` lists for the flags in `selection`.
+fn run_ps(selection: &[&str]) -> io::Result<Vec<ProcessEntry>> {
+    let mut ps = Command::new("/bin/ps");
+    ps.args(selection).arg("-ww").env("LC_ALL", "C").env("TZ", "UTC0");
+    for column in ["pid=", "ppid=", "state=", "tty=", "lstart=", "args="] {
+        ps.args(["-o", column]);
+    }
+    Ok(String::from_utf8_lossy(&ps.output()?.stdout).lines().filter_map(parse_ps_line).collect())
+}
+
+fn parse_ps_line(line: &str) -> Option<ProcessEntry> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let ([pid, parent, state, terminal, started @ ..], arguments) = words.split_first_chunk::<9>()?;
+    if state.starts_with('Z') {
+        return None;
+    }
+    Some(ProcessEntry {
+        identity: ProcessIdentity { pid: pid.parse().ok()?, started: started.join(" ") },
+        parent: parent.parse().ok()?,
+        arguments: arguments.iter().map(|word| (*word).to_owned()).collect(),
+        terminal: (!terminal.starts_with(['?', '-'])).then(|| format!("/dev/{terminal}").into()),
+    })
+}

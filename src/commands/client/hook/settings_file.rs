@@ -1,0 +1,125 @@
+//! Reads an agent's settings file, and computes its text with or without our hooks.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::settings::AgentSettings;
+use super::{HookResult, agents};
+use crate::commands::client::installation::stable_program_path;
+use crate::commands::client::user_files::{read_text, replace, shell_path, shell_word};
+use crate::ops::config::{CodingAgent, HookAction, HookCommand};
+use crate::ops::relay_url::RelayUrl;
+use crate::wire::json::quoted;
+
+/// What the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+
+/// An agent's settings file, as it was when it was read.
+pub(in crate::commands::client) struct HookSettingsFile {
+    pub(in crate::commands::client) agent: CodingAgent,
+    pub(in crate::commands::client) path: PathBuf,
+    /// `None` if the file is missing.
+    pub(in crate::commands::client) text: Option<String>,
+}
+
+impl HookSettingsFile {
+    /// Reads the file at `path`, or else in the agent's usual place.
+    pub(in crate::commands::client) fn read(agent: CodingAgent, path: Option<PathBuf>) -> HookResult<Self> {
+        let path = path.map_or_else(|| agents::settings_path(agent), Ok)?;
+        let missing = Self { agent, path, text: None };
+        Ok(Self { text: read_text(&missing.path).map_err(|error| missing.failure(&error.to_string()))?, ..missing })
+    }
+
+    fn failure(&self, reason: &str) -> String {
+        format!("cannot edit {}: {reason}; the file is unchanged", self.path.display())
+    }
+
+    /// Parses the text and passes it to `work`.
+    fn parsed<T>(&self, work: impl FnOnce(&mut AgentSettings<'_>) -> Result<T, String>) -> HookResult<T> {
+        let (program, arguments) = (shell_path(&stable_program_path()?)?, format!(" hook {} ", self.agent.name()));
+        // The program may have moved since the last installation. A longer shell command is the user's own.
+        let is_ours = |line: &str| {
+            format!("{line} ").split_once(&arguments).is_some_and(|(found, _)| {
+                let is_quoted = found.starts_with('\'') && found.ends_with("/aep-relay'");
+                found == program || is_quoted || (found.ends_with("aep-relay") && !found.contains(' '))
+            })
+        };
+        let allows_comments = matches!(self.agent, CodingAgent::QwenCode | CodingAgent::GeminiCli);
+        let settings = AgentSettings::parse(self.text.as_deref().unwrap_or_default(), allows_comments, &is_ours);
+        Ok(settings.and_then(|mut settings| work(&mut settings)).map_err(|reason| self.failure(&reason))?)
+    }
+
+    /// Returns the text after `change`, or `None` if that changes nothing.
+    fn edited(&self, change: impl FnOnce(&mut AgentSettings<'_>) -> Result<(), String>) -> HookResult<Option<String>> {
+        self.parsed(|settings| {
+            let before = settings.text().to_owned();
+            change(settings)?;
+            Ok((settings.text() != before).then(|| settings.text().to_owned()))
+        })
+    }
+
+    /// Returns the text with hooks that run `program`, or `None` if the file has them already. `command_of` returns the
+    /// `hook install` command whose flags a hook gets.
+    pub(in crate::commands::client) fn with_hooks(
+        &self,
+        program: &Path,
+        token: &Path,
+        command_of: impl Fn(&str) -> HookResult<HookCommand>,
+    ) -> HookResult<Option<String>> {
+        let hooks = agents::installed_hooks(self.agent).into_iter();
+        let handlers = hooks.map(|hook| Ok((hook, handler(hook, &command_of(hook)?, program, token)?)));
+        let handlers: Vec<_> = handlers.collect::<HookResult<_>>()?;
+        self.edited(|settings| handlers.iter().try_for_each(|(hook, handler)| settings.set(hook, handler)))
+    }
+
+    /// Returns the text without our hooks, or `None` if the file has none.
+    pub(in crate::commands::client) fn without_hooks(&self) -> HookResult<Option<String>> {
+        self.edited(|settings| {
+            settings.remove();
+            Ok(())
+        })
+    }
+
+    /// Returns each hook that `hook install` adds, with its installed shell command.
+    pub(in crate::commands::client) fn commands(&self) -> HookResult<Vec<(&'static str, Option<String>)>> {
+        let hooks = agents::installed_hooks(self.agent).into_iter();
+        self.parsed(|settings| Ok(hooks.map(|hook| (hook, settings.command(hook))).collect()))
+    }
+
+    /// Returns the setting that turns all hooks off, if the file has one.
+    pub(in crate::commands::client) fn disabling_setting(&self) -> HookResult<Option<&'static str>> {
+        self.parsed(|settings| Ok(settings.disabling_setting()))
+    }
+
+    /// Writes `text`, and returns whether there was any.
+    pub(super) fn write(&self, text: Option<&str>) -> Result<bool, String> {
+        let written = text.map(|text| replace(&self.path, text, None)).transpose();
+        written.map(|written| written.is_some()).map_err(|error| self.failure(&error.to_string()))
+    }
+}
+
+/// Returns the JSON of the handler that `command` installs for `hook`.
+fn handler(hook: &str, command: &HookCommand, program: &Path, token: &Path) -> HookResult<String> {
+    let mut line = format!("{} hook {}", shell_path(program)?, command.agent.name());
+    line += &format!(" --url {} --token-file {}", shell_word(&command.url.to_string()), shell_path(token)?);
+    if let Some(file) = &command.tls_ca {
+        line += &format!(" --tls-ca {}", shell_path(file)?);
+    }
+    if let HookAction::Install(flags) = &command.action {
+        line.extend(flags.iter().map(|word| format!(" {}", shell_word(word))));
+    }
+    let mut members = format!(r#""type": "command", "command": {}"#, String::from_utf8(quoted(&line))?);
+    if matches!(hook, "PermissionRequest" | "Elicitation") {
+        let timeout = agents::timeout_setting(command.agent, command.wait + command.timeout * 2 + TIMEOUT_MARGIN);
+        // The agent shows this message while the hook runs.
+        let release = if command.away_after.is_some() { ", or press a key to answer here" } else { "" };
+        let status = quoted(&format!("Waiting for an answer on {}{release}", page_address(&command.url)));
+        members += &format!(r#", "timeout": {timeout}, "statusMessage": {}"#, String::from_utf8(status)?);
+    }
+    Ok(format!("{{ {members} }}"))
+}
+
+/// Describes where a user answers questions.
+pub(super) fn page_address(url: &RelayUrl) -> String {
+    if url.socket().is_some() { "the relay's watch page".to_owned() } else { url.join("/") }
+}

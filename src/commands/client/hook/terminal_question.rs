@@ -1,0 +1,61 @@
+//! Recognizes the questions that an agent lets its user answer only in the terminal, although a hook reports them.
+
+use serde::Deserialize;
+
+use super::content::ContentPolicy;
+use super::mapping::HookInput;
+use super::question::AgentQuestion;
+use crate::ops::config::CodingAgent;
+
+/// The tool with which Codex asks its user. It has no `PermissionRequest`.
+pub(super) const CODEX_INPUT_TOOL: &str = "request_user_input";
+/// The tools whose `requiresUserInteraction` makes Qwen Code ignore a hook's approval.
+const QWEN_CODE_INTERACTIVE_TOOLS: [&str; 3] = ["ask_user_question", "exit_plan_mode", "propose_goal"];
+const NO_DECISION: &str = "the agent takes this answer only in its terminal";
+
+/// Returns the question that a hook asks, if it asks one. Extends [`AgentQuestion::of`] by this module's questions.
+pub(super) fn question_of(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<AgentQuestion> {
+    let notification = input.word("notification_type");
+    match (input.agent, input.name.as_str(), notification.as_deref()) {
+        (CodingAgent::Codex, "PreToolUse", _) if input.tool() == CODEX_INPUT_TOOL => Some(
+            AgentQuestion::input(input, policy, Some(input.tool()), codex_questions(input)).in_terminal(NO_DECISION),
+        ),
+        (CodingAgent::ClaudeCode, "Notification", Some("agent_needs_input" | "elicitation_url_dialog")) => {
+            Some(AgentQuestion::input(input, policy, None, input.text("message")).in_terminal(NO_DECISION))
+        }
+        (CodingAgent::QwenCode, "PermissionRequest", _) if QWEN_CODE_INTERACTIVE_TOOLS.contains(&&*input.tool()) => {
+            let mut question = AgentQuestion::of(input, policy)?;
+            question.terminal_only.get_or_insert(NO_DECISION);
+            Some(question)
+        }
+        _ => AgentQuestion::of(input, policy),
+    }
+}
+
+/// Returns the questions of a [`CODEX_INPUT_TOOL`] call as text, with one line for each choice.
+fn codex_questions(input: &HookInput<'_>) -> Option<String> {
+    #[derive(Deserialize)]
+    struct CodexQuestions {
+        questions: Vec<CodexQuestion>,
+    }
+    #[derive(Deserialize)]
+    struct CodexQuestion {
+        question: String,
+        options: Option<Vec<CodexChoice>>,
+    }
+    #[derive(Deserialize)]
+    struct CodexChoice {
+        label: String,
+        description: Option<String>,
+    }
+    let mut arguments = input.root.member("tool_input")?.text.as_bytes().to_vec();
+    let CodexQuestions { questions } = simd_json::from_slice(&mut arguments).ok()?;
+    let mut lines = Vec::new();
+    for CodexQuestion { question, options } in questions {
+        lines.push(question);
+        for CodexChoice { label, description } in options.into_iter().flatten() {
+            lines.push(format!("• {label}{}", description.map(|text| format!(" — {text}")).unwrap_or_default()));
+        }
+    }
+    (!lines.is_empty()).then(|| lines.join("\n"))
+}

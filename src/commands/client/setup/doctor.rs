@@ -1,0 +1,209 @@
+//! `aep-relay doctor`: checks what `setup` has installed, and stops at the first problem.
+//!
+//! Each check depends only on earlier ones, so its failure has one cause, and its message names one remedy.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, thread};
+
+use serde::Serialize;
+
+use super::hooks::{self, InstalledHook};
+use super::manager::{UserServiceManager, output_of};
+use super::services::UserService;
+use super::{SetupResult, codex, notifier, reach, say};
+use crate::commands::client::hook::agents::program_name;
+use crate::commands::client::hook::settings_file::HookSettingsFile;
+use crate::commands::client::installation::{Installation, SetupChoices, find_programs, read_token};
+use crate::commands::client::notify::SAVE_INTERVAL;
+use crate::commands::client::user_files::{path_text, shell_line};
+use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::ops::auth::Token;
+use crate::ops::config::{CodingAgent, VERSION};
+
+const RUN_SETUP: &str = "Run `aep-relay setup`";
+
+pub(in crate::commands) fn run() -> SetupResult<u8> {
+    match check_everything() {
+        Ok(()) => say("\nFound no problem.").map(|()| 0),
+        Err(problem) => say(&format!("FAILED   {problem}")).map(|()| 1),
+    }
+}
+
+fn passed(what: &str) -> SetupResult<()> {
+    say(&format!("ok       {what}"))
+}
+
+fn skipped(what: &str) -> SetupResult<()> {
+    say(&format!("skipped  {what}"))
+}
+
+fn check_everything() -> SetupResult<()> {
+    let installation = Installation::locate()?;
+    let choices =
+        installation.read_choices()?.ok_or_else(|| format!("nothing is set up for this user. {RUN_SETUP}"))?;
+    let token = read_token(&installation.token).ok_or_else(|| reach::invalid_token(&installation))?;
+    let destination = choices.notify_flags.as_ref().map(|_| notifier::saved_destination(&installation)).transpose()?;
+    let services = UserService::chosen(&installation, &choices, destination.as_deref())?;
+    let checks = SetupChecks { installation, choices, token, manager: UserServiceManager::find()? };
+    checks.launcher()?;
+    checks.relay(&services[0])?;
+    let began = SystemTime::now();
+    let has_published = checks.agents()?;
+    match &checks.choices.link {
+        Some(link) => {
+            reach::check_link(link, &checks.choices, &checks.token)?;
+            passed(&format!("{link} leads to the relay"))?;
+        }
+        None => skipped("no address for a phone; add one with `aep-relay setup --link URL`")?,
+    }
+    match services.get(1) {
+        Some(service) => checks.notifier(service, has_published.then_some(began)),
+        None => skipped("no notifications; add them with `aep-relay setup --notify URL`"),
+    }
+}
+
+struct SetupChecks {
+    installation: Installation,
+    choices: SetupChoices,
+    token: Token,
+    manager: Option<UserServiceManager>,
+}
+
+impl SetupChecks {
+    fn launcher(&self) -> SetupResult<()> {
+        let version = output_of(&path_text(&self.installation.launcher)?, &["--version"]);
+        match version.map_err(|why| format!("the hooks cannot start aep-relay: {why}. {RUN_SETUP}"))? {
+            version if version.ends_with(VERSION) => passed(&format!("the hooks and services start {version}")),
+            version => {
+                Err(format!("the hooks and services start {version}, but this is {VERSION}. {RUN_SETUP}").into())
+            }
+        }
+    }
+
+    /// Checks that the manager runs a service now and after a reboot.
+    fn service(&self, UserService { name, .. }: &UserService) -> SetupResult<()> {
+        match &self.manager {
+            None => skipped(&format!("without systemd or launchd, {name} does not start by itself after a reboot")),
+            Some(manager) if !manager.starts_at_login(name) => {
+                Err(format!("the service {name} does not start at login. {RUN_SETUP}").into())
+            }
+            Some(manager) if !manager.is_running(name) => {
+                Err(format!("the service {name} is not running. {RUN_SETUP}. {}", manager.log_advice(name)).into())
+            }
+            Some(_) => passed(&format!("the service {name} is running, and starts at each login")),
+        }
+    }
+
+    /// Returns advice for a service that does not work.
+    fn restart_advice(&self, service: &UserService) -> String {
+        match &self.manager {
+            Some(manager) => format!("{RUN_SETUP} to restart it. {}", manager.log_advice(service.name)),
+            None => format!("Start it with `{}`", shell_line(&service.command)),
+        }
+    }
+
+    fn relay(&self, service: &UserService) -> SetupResult<()> {
+        self.service(service)?;
+        let url = self.choices.url();
+        reach::check_relay(&url, &self.token).map_err(|why| format!("{why}. {}", self.restart_advice(service)))?;
+        passed(&format!("the relay at {url} accepts the token"))
+    }
+
+    /// Returns whether any agent's hook has published an event.
+    fn agents(&self) -> SetupResult<bool> {
+        let connected = &self.choices.settings_files;
+        let is_connected = |(_, path): &(CodingAgent, PathBuf)| connected.iter().any(|(_, file)| file == path);
+        let (mut files, others): (Vec<_>, Vec<_>) =
+            hooks::chosen_files(&self.choices).into_iter().partition(is_connected);
+        for (agent, path) in others {
+            if files.iter().any(|(connected, _)| *connected == agent) {
+                skipped(&format!("{} is not connected; to connect it, run setup in this shell", path.display()))?;
+            } else {
+                files.push((agent, path));
+            }
+        }
+        if files.is_empty() {
+            return Err(hooks::NO_AGENT.into());
+        }
+        files.into_iter().try_fold(false, |has_published, (agent, path)| Ok(self.agent(agent, path)? || has_published))
+    }
+
+    /// Returns whether the agent's hook has published an event to this relay.
+    fn agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<bool> {
+        let file = HookSettingsFile::read(agent, Some(path))?;
+        let (name, path) = (agent.name(), file.path.display());
+        let hook = InstalledHook::find(&file)?.ok_or_else(|| format!("{name} has no hooks in {path}. {RUN_SETUP}"))?;
+        if !hook.belongs_to(&self.installation, Some(&self.choices)) {
+            return skipped(&format!("{name} publishes to another relay, {}", hook.url)).map(|()| false);
+        }
+        if let Some((missing, _)) = file.commands()?.into_iter().find(|(_, command)| command.is_none()) {
+            return Err(format!("{name} lacks the hook {missing} in {path}. {RUN_SETUP}").into());
+        }
+        if let Some(setting) = file.disabling_setting()? {
+            return Err(format!("{name} runs no hooks. Remove the setting {setting} from {path}").into());
+        }
+        if agent == CodingAgent::Codex {
+            let program = find_programs(program_name(agent)).into_iter().next();
+            match program.and_then(|program| codex::runs_hooks(&program, file.path.parent()?)) {
+                Some(true) => passed("codex trusts the hooks")?,
+                Some(false) => {
+                    let advice =
+                        "trust and enable them in /hooks. Its config.toml must not set features.hooks to false";
+                    return Err(format!("codex skips the hooks. Start codex, and {advice}").into());
+                }
+                None => skipped("could not ask codex whether it trusts the hooks; see /hooks in codex")?,
+            }
+        }
+        for event in ["SessionStart", "SessionEnd"] {
+            run_hook(&hook.line, agent, event).map_err(|why| format!("a hook of {name} fails: {why}. {RUN_SETUP}"))?;
+        }
+        passed(&format!("the hooks of {name} publish to the relay")).map(|()| true)
+    }
+
+    /// Checks the notifier. `published` is a time before an event that it must have seen.
+    fn notifier(&self, service: &UserService, published: Option<SystemTime>) -> SetupResult<()> {
+        self.service(service)?;
+        let command = notifier::parse(&service.command)?;
+        let sees_everything = command.having.is_empty() && command.filter.is_none();
+        if let Some((time, state)) = published.filter(|_| sees_everything).zip(command.state) {
+            // `notify` saves its cursor after an event, unless it has just done so. File times are coarse.
+            let is_recent = |saved: SystemTime| saved + 2 * SAVE_INTERVAL >= time;
+            let deadline = Instant::now() + DEFAULT_TIMEOUT;
+            while !fs::metadata(&state).and_then(|file| file.modified()).is_ok_and(is_recent) {
+                if Instant::now() > deadline {
+                    return Err(format!("notify does not follow the relay. {}", self.restart_advice(service)).into());
+                }
+                thread::sleep(Duration::from_millis(50));
+            }
+            passed("notify follows the relay")?;
+        }
+        notifier::send_test(service)?;
+        passed("sent a test notification, which your phone should show now")
+    }
+}
+
+/// Runs an installed hook command as its agent would. A hook reports a failure only on standard error.
+fn run_hook(line: &str, agent: CodingAgent, hook_event_name: &str) -> SetupResult<()> {
+    #[derive(Serialize)]
+    struct TestHookInput<'a> {
+        hook_event_name: &'a str,
+        session_id: String,
+        source: &'a str,
+    }
+    let session_id = format!("aep-relay-doctor-{}", agent.name());
+    let input = simd_json::to_vec(&TestHookInput { hook_event_name, session_id, source: "startup" })?;
+    let mut shell = Command::new("/bin/sh");
+    let mut hook =
+        shell.args(["-c", line]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    // A command that fails at once does not read its input, and says why below.
+    let _unread = hook.stdin.take().map(|mut pipe| pipe.write_all(&input));
+    let output = hook.wait_with_output()?;
+    match String::from_utf8_lossy(&output.stderr).lines().next() {
+        Some(error) => Err(error.trim_start_matches("aep-relay: ").into()),
+        None if !output.status.success() => Err(output.status.to_string().into()),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,190 @@
+//! Finds the user's coding agents, and plans the changes to their hooks.
+
+use std::path::{self, Path, PathBuf};
+
+use super::SetupResult;
+use super::arguments::parse_command;
+use super::plan::SetupPlan;
+use crate::commands::client::hook::agents::{program_name, settings_path, start_advice};
+use crate::commands::client::hook::settings_file::HookSettingsFile;
+use crate::commands::client::installation::{Installation, SetupChoices, find_programs};
+use crate::commands::client::user_files::shell_line;
+use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
+use crate::ops::relay_url::RelayUrl;
+
+pub(super) const NO_AGENT: &str =
+    "found none of claude, codex, qwen and gemini. Install one, and run `aep-relay setup` again";
+const DEFAULT_FLAGS: [&str; 3] = ["--capture", "redacted", "--wait-while-away"];
+
+/// The command of a hook that an agent has now.
+pub(super) struct InstalledHook {
+    /// The whole shell command.
+    pub(super) line: String,
+    program: String,
+    pub(super) url: String,
+    /// The flags other than `--url` and `--token-file`.
+    flags: Vec<String>,
+}
+
+impl InstalledHook {
+    /// Returns the first of the agent's hooks.
+    pub(super) fn find(file: &HookSettingsFile) -> SetupResult<Option<Self>> {
+        Ok(file.commands()?.into_iter().find_map(|(_, line)| line).map(Self::parse))
+    }
+
+    fn parse(line: String) -> Self {
+        let mut words = shlex::split(&line).unwrap_or_default().into_iter();
+        let program = words.next().unwrap_or_default();
+        let mut hook = Self { line, program, url: RelayUrl::DEFAULT.to_owned(), flags: Vec::new() };
+        let mut words = words.skip(["hook", "AGENT"].len());
+        while let Some(word) = words.next() {
+            let (name, value) = word.split_once('=').map_or((word.as_str(), None), |(name, value)| (name, Some(value)));
+            let mut value = || value.map(str::to_owned).or_else(|| words.next()).unwrap_or_default();
+            match name {
+                "--url" => hook.url = value(),
+                "--token-file" => drop(value()),
+                _ => hook.flags.push(word),
+            }
+        }
+        hook
+    }
+
+    /// Returns whether the hooks depend on what `setup` installs, or publish to its relay.
+    pub(super) fn belongs_to(&self, installation: &Installation, choices: Option<&SetupChoices>) -> bool {
+        Path::new(&self.program) == installation.launcher || choices.is_some_and(|choices| choices.is_relay(&self.url))
+    }
+}
+
+/// Returns each agent's settings file according to this environment, and the other files that still have our hooks.
+fn known_files(choices: Option<&SetupChoices>) -> Vec<(CodingAgent, PathBuf)> {
+    let usual = |agent| Some((agent, path::absolute(settings_path(agent).ok()?).ok()?));
+    let mut files: Vec<_> = CodingAgent::ALL.into_iter().filter_map(usual).collect();
+    for (name, path) in choices.iter().flat_map(|choices| &choices.settings_files) {
+        let Some(agent) = CodingAgent::named(name) else { continue };
+        let is_listed = files.iter().any(|(_, listed)| listed.canonicalize().ok() == path.canonicalize().ok());
+        let hook = HookSettingsFile::read(agent, Some(path.clone())).and_then(|file| InstalledHook::find(&file));
+        if !is_listed && !matches!(hook, Ok(None)) {
+            files.push((agent, path.clone()));
+        }
+    }
+    files
+}
+
+/// Returns the settings files of the agents that the user has named, or else of those that have a program or a
+/// settings directory.
+pub(super) fn chosen_files(choices: &SetupChoices) -> Vec<(CodingAgent, PathBuf)> {
+    let is_chosen = |(agent, path): &(CodingAgent, PathBuf)| match choices.agents.as_slice() {
+        [] => path.parent().is_some_and(Path::is_dir) || !find_programs(program_name(*agent)).is_empty(),
+        names => names.iter().any(|name| name == agent.name()),
+    };
+    known_files(Some(choices)).into_iter().filter(is_chosen).collect()
+}
+
+/// Plans the hooks of the chosen agents, and removes those of the others. Returns advice for the user.
+pub(super) fn plan(
+    command: &SetupCommand,
+    installation: &Installation,
+    choices: &SetupChoices,
+    earlier: Option<&SetupChoices>,
+    plan: &mut SetupPlan,
+) -> SetupResult<Vec<String>> {
+    let files = chosen_files(choices);
+    for (agent, path) in known_files(earlier).into_iter().filter(|file| !files.contains(file)) {
+        // Hooks that the user has installed for a left-out agent are not ours to remove.
+        plan_removal_for(agent, path, installation, None, plan)?;
+    }
+    let chosen_flags = choices.hook_flags.clone().unwrap_or_else(|| DEFAULT_FLAGS.map(str::to_owned).into());
+    let replace = format!("To replace them, add --hook-flags \"{}\".", shell_line(&chosen_flags));
+    let mut advice = Vec::from_iter(files.is_empty().then(|| format!("setup {NO_AGENT}.")));
+    for (agent, path) in files {
+        let name = agent.name();
+        let file = HookSettingsFile::read(agent, Some(path))?;
+        let alternative = if may_have_hooks(&file) { "" } else { ", or name the other agents with --agent" };
+        let advise = |error| format!("{error}. Correct that{alternative}");
+        let is_local = |url: &str| choices.is_relay(url) || earlier.is_some_and(|earlier| earlier.is_relay(url));
+        check_has_one_relay(&file, is_local).map_err(advise)?;
+        // Without the earlier choices, any port on loopback may have been this relay's.
+        let may_be_earlier = |hook: &InstalledHook| {
+            earlier.is_none() && hook.belongs_to(installation, None) && hook.url.starts_with("http://127.0.0.1:")
+        };
+        let flags = match InstalledHook::find(&file).map_err(advise)? {
+            Some(hook) if !is_local(&hook.url) && !may_be_earlier(&hook) => {
+                let to_move = format!("To move it, run `aep-relay hook uninstall {name}` and setup.");
+                advice.push(format!("{name} still publishes to {}. {to_move}", hook.url));
+                continue;
+            }
+            Some(hook) if command.hook_flags.is_none() => hook.flags,
+            _ => chosen_flags.clone(),
+        };
+        if flags != chosen_flags {
+            let own = if flags.is_empty() { "none".to_owned() } else { shell_line(&flags) };
+            advice.push(format!("{name} keeps its hooks' flags ({own}). {replace}"));
+        }
+        // The user may have edited single hooks.
+        let installed = if command.hook_flags.is_none() { file.commands()? } else { Vec::new() };
+        let command_of = |hook: &str| {
+            let line = installed.iter().find(|(name, _)| *name == hook).and_then(|(_, line)| line.clone());
+            install_command(
+                agent,
+                &line.map_or_else(|| flags.clone(), |line| InstalledHook::parse(line).flags),
+                choices,
+            )
+        };
+        if let Some(text) = file.with_hooks(&installation.launcher, &installation.token, command_of)? {
+            plan.edit(&file.path, file.text.clone(), text, &format!("hooks for {name}")).map_err(advise)?;
+            advice.push(start_advice(agent).to_owned());
+        }
+    }
+    Ok(advice)
+}
+
+/// Returns whether a file seems to have our hooks, even if it cannot be parsed.
+fn may_have_hooks(file: &HookSettingsFile) -> bool {
+    file.text.as_ref().is_some_and(|text| text.contains(&format!(" hook {} ", file.agent.name())))
+}
+
+/// Fails if only some of an agent's hooks publish to another relay. Moving all or none of them would lose that choice.
+fn check_has_one_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool) -> SetupResult<()> {
+    let lines = file.commands()?.into_iter().filter_map(|(_, line)| line);
+    let urls: Vec<String> = lines.map(|line| InstalledHook::parse(line).url).collect();
+    match urls.iter().find(|url| !is_local(url)).filter(|_| urls.iter().any(|url| is_local(url))) {
+        Some(url) => Err(format!("only some hooks in {} publish to {url}", file.path.display()).into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns the `hook install` command for this relay with `flags`.
+fn install_command(agent: CodingAgent, flags: &[String], choices: &SetupChoices) -> SetupResult<HookCommand> {
+    let (name, url) = (agent.name(), choices.url().to_string());
+    let words = [&["aep-relay", "hook", "install", name, "--url", &url].map(str::to_owned), flags].concat();
+    let why = match parse_command(&words) {
+        Ok(Subcommand::Hook(command)) => return Ok(command),
+        Ok(_) => "they name another command".to_owned(),
+        Err(why) => why,
+    };
+    Err(format!("the flags of the hooks for {name} are invalid: {why}; set them with --hook-flags").into())
+}
+
+pub(super) fn plan_removal(
+    installation: &Installation,
+    choices: Option<&SetupChoices>,
+    plan: &mut SetupPlan,
+) -> SetupResult<()> {
+    let mut files = known_files(choices).into_iter();
+    files.try_for_each(|(agent, path)| plan_removal_for(agent, path, installation, choices, plan))
+}
+
+/// Plans to remove an agent's hooks if they belong to this installation.
+fn plan_removal_for(
+    agent: CodingAgent,
+    path: PathBuf,
+    installation: &Installation,
+    choices: Option<&SetupChoices>,
+    plan: &mut SetupPlan,
+) -> SetupResult<()> {
+    // A damaged file of an agent that was never connected must stop nothing.
+    let Some(file) = HookSettingsFile::read(agent, Some(path)).ok().filter(may_have_hooks) else { return Ok(()) };
+    let is_ours = InstalledHook::find(&file)?.is_some_and(|hook| hook.belongs_to(installation, choices));
+    let Some(text) = file.without_hooks()?.filter(|_| is_ours) else { return Ok(()) };
+    plan.edit(&file.path, file.text.clone(), text, &format!("remove the hooks for {}", agent.name()))
+}

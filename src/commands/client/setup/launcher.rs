@@ -1,0 +1,65 @@
+//! The script that hooks and services run in place of the program.
+//!
+//! Its path never changes, so an upgrade changes no service file, and no hook that Codex would ask about again. It
+//! runs the program through a symbolic link. If an upgrade has removed the link's target, the script looks the program
+//! up in `PATH` and repairs the link. A service has only a short `PATH`, so the script adds the package managers'
+//! usual directories.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::SetupResult;
+use super::plan::SetupPlan;
+use crate::commands::client::installation::{Installation, stable_program_path};
+use crate::commands::client::user_files::{create_directory, shell_path};
+
+const SCRIPT: &str = r#"#!/bin/sh
+# Written by `aep-relay setup`. Runs aep-relay, and finds it again if an upgrade has moved it.
+link=LINK
+if [ ! -x "$link" ]; then
+    search=$PATH:$HOME/.cargo/bin:$HOME/.local/bin:$HOME/.local/share/mise/shims:$HOME/.asdf/shims
+    search=$search:$HOME/.nix-profile/bin:/opt/homebrew/bin:/usr/local/bin:/usr/bin:/bin
+    found=$(PATH=$search; command -v aep-relay)
+    if [ "${found#/}" = "$found" ] || [ "$found" -ef "$0" ]; then
+        echo "aep-relay is not in PATH; install it, and run 'aep-relay setup'" >&2
+        exit 127
+    fi
+    PATH=$search ln -sf "$found" "$link"
+    exec "$found" "$@"
+fi
+exec "$link" "$@"
+"#;
+
+pub(super) struct ProgramLauncher<'a> {
+    script: &'a Path,
+    link: &'a Path,
+    program: PathBuf,
+}
+
+impl<'a> ProgramLauncher<'a> {
+    pub(super) fn new(installation: &'a Installation) -> io::Result<Self> {
+        Ok(Self { script: &installation.launcher, link: &installation.program_link, program: stable_program_path()? })
+    }
+
+    fn is_linked(&self) -> bool {
+        fs::read_link(self.link).is_ok_and(|target| target == self.program)
+    }
+
+    pub(super) fn plan(&self, plan: &mut SetupPlan) -> SetupResult<()> {
+        if !self.is_linked() {
+            plan.announce(format!("link {} to {}", self.link.display(), self.program.display()));
+        }
+        let script = SCRIPT.replacen("LINK", &shell_path(self.link)?, 1);
+        Ok(plan.write_with_mode(self.script, &script, 0o700, "a launcher that outlasts upgrades")?)
+    }
+
+    /// Points the link to this program. Hooks may be running, so the link is replaced atomically.
+    pub(super) fn link(&self) -> Result<(), String> {
+        let next = self.link.with_extension("next");
+        let _usually_missing = fs::remove_file(&next);
+        let created = self.link.parent().map_or(Ok(()), create_directory).and_then(|()| symlink(&self.program, &next));
+        let linked = created.and_then(|()| fs::rename(&next, self.link));
+        linked.map_err(|error| format!("cannot create {}: {error}", self.link.display()))
+    }
+}

@@ -1,0 +1,215 @@
+//! `aep-relay setup`: connects the user's coding agents to a relay that runs as a user service.
+//!
+//! The command merges its flags into the saved choices, computes every file that follows from them (`plan.rs`), lists
+//! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `manager.rs` the
+//! services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in `reach.rs`.
+//!
+//! Invariants: nothing changes before the whole plan is known to be valid. The token is printed only to a terminal, and
+//! no service file or hook command contains it or the destination's URL.
+
+mod arguments;
+mod codex;
+pub(in crate::commands) mod doctor;
+mod hooks;
+mod launcher;
+mod manager;
+mod notifier;
+mod plan;
+mod reach;
+mod relay_config;
+mod services;
+mod sign_in;
+
+use std::error::Error;
+use std::io::{self, IsTerminal, Write};
+
+use super::installation::{Installation, SetupChoices, new_token, read_token};
+use super::user_files::{create_directory, shell_line};
+use crate::commands::terminal::printable;
+use crate::ops::config::{Config, PORT_DEFAULT, SetupCommand, Source};
+use launcher::ProgramLauncher;
+use manager::UserServiceManager;
+use plan::SetupPlan;
+use services::UserService;
+
+type SetupResult<T> = Result<T, Box<dyn Error>>;
+
+pub(in crate::commands) fn run(command: &SetupCommand, config: &Config) -> SetupResult<u8> {
+    let installation = Installation::locate()?;
+    let (earlier, manager) = (installation.read_choices(), UserServiceManager::find()?);
+    if command.removes {
+        // Damaged choices must not prevent a removal.
+        if let Err(error) = &earlier {
+            say(&format!("Warning: {error}.\nHooks are therefore removed only from the agents' usual directories."))?;
+        }
+        remove(command, &installation, earlier.ok().flatten().as_ref(), manager.as_ref())?;
+        return Ok(0);
+    }
+    let earlier = earlier?;
+    let choices = choose(command, config, &installation, earlier.as_ref())?;
+    SetupRun { command, installation, earlier, choices, manager }.install()?;
+    Ok(0)
+}
+
+/// Applies the command's flags to the earlier choices.
+fn choose(
+    command: &SetupCommand,
+    config: &Config,
+    installation: &Installation,
+    earlier: Option<&SetupChoices>,
+) -> SetupResult<SetupChoices> {
+    arguments::check_user_flags("--hook-flags", command.hook_flags.as_deref())?;
+    arguments::check_user_flags("--notify-flags", command.notify_flags.as_deref())?;
+    let mut choices = earlier.cloned().unwrap_or_else(|| SetupChoices::new(PORT_DEFAULT));
+    // `AEP_PORT` may be meant for another relay, and must not move this one.
+    if config.settings().iter().any(|setting| setting.name == "port" && setting.source == Source::Flag) {
+        choices.port = Some(config.port).filter(|port| *port != 0).ok_or("the hooks need a fixed port, not 0")?;
+    }
+    if let Some(agents) = &command.agents {
+        choices.agents = agents.iter().map(|agent| agent.name().to_owned()).collect();
+    }
+    let files = hooks::chosen_files(&choices).into_iter();
+    choices.settings_files = files.map(|(agent, path)| (agent.name().to_owned(), path)).collect();
+    choices.hook_flags = command.hook_flags.clone().or(choices.hook_flags);
+    choices.link = command.link.as_ref().map(ToString::to_string).or(choices.link).filter(|_| !command.forgets_link);
+    // The destination's file may be its only copy, so it counts even if the choices were deleted.
+    let has_notified = choices.notify_flags.is_some() || installation.notify_url.exists();
+    let notifies = command.notify.is_some() || (has_notified && !command.stops_notifying);
+    if command.notify_flags.is_some() && !notifies {
+        return Err("--notify-flags needs a destination; add --notify".into());
+    }
+    choices.notify_flags = notifies.then(|| command.notify_flags.clone().or(choices.notify_flags).unwrap_or_default());
+    Ok(choices)
+}
+
+struct SetupRun<'a> {
+    command: &'a SetupCommand,
+    installation: Installation,
+    earlier: Option<SetupChoices>,
+    choices: SetupChoices,
+    manager: Option<UserServiceManager>,
+}
+
+impl SetupRun<'_> {
+    fn install(&self) -> SetupResult<()> {
+        let Self { command, installation, choices, manager, .. } = self;
+        let mut plan = SetupPlan::default();
+        let launcher = ProgramLauncher::new(installation)?;
+        launcher.plan(&mut plan)?;
+        plan.create(&installation.token, &format!("{}\n", new_token()), "the relay's token")?;
+        plan.create(&installation.relay_config, relay_config::INITIAL_TEXT, "the relay's settings")?;
+        plan.write(&installation.choices, &(simd_json::to_string(choices)? + "\n"), "your choices")?;
+        let destination = notifier::plan(command, installation, choices, &mut plan)?;
+        let services = UserService::chosen(installation, choices, destination.as_deref())?;
+        let advice = hooks::plan(command, installation, choices, self.earlier.as_ref(), &mut plan)?;
+        if let Some(manager) = manager {
+            manager.plan(&services, &mut plan)?;
+        }
+        self.check_port()?;
+        if !confirm(command, &plan)? {
+            return Ok(());
+        }
+
+        launcher.link()?;
+        installation.notify_state.parent().map_or(Ok(()), create_directory)?;
+        if let Some(manager) = manager {
+            manager.stop_others(&services)?;
+        }
+        plan.apply()?;
+        let token = read_token(&installation.token).ok_or_else(|| reach::invalid_token(installation))?;
+        if let Some(manager) = manager {
+            manager.restart(&services)?;
+            let advise = |why| format!("{why}. {}", manager.log_advice(services::RELAY));
+            reach::wait_for_relay(choices, &token).map_err(advise)?;
+        } else {
+            say("\nThere is no systemd or launchd for your user. Start the following now and after each reboot:\n")?;
+            services.iter().try_for_each(|service| say(&format!("  {}", shell_line(&service.command))))?;
+            if reach::check_relay(&choices.url(), &token).is_err() {
+                say("\nThen run `aep-relay setup` again, to sign in.")?;
+                return advice.iter().try_for_each(|line| say(line));
+            }
+        }
+        say("")?;
+        sign_in::show_page(installation, choices, &token)?;
+        advice.iter().try_for_each(|line| say(line))?;
+        let phone = choices.link.as_deref().map_or(Ok(()), |link| sign_in::show_phone(link, choices, &token));
+        if let Some(service) = services.get(1).filter(|_| command.link.is_some() || command.notify.is_some()) {
+            notifier::send_test(service)?;
+            say("Sent a test notification.")?;
+        }
+        phone?;
+        say("To check everything:  aep-relay doctor")
+    }
+
+    /// Fails if another program has the port, which the hooks would then send their token and events to.
+    fn check_port(&self) -> SetupResult<()> {
+        let (url, token) = (self.choices.url(), read_token(&self.installation.token));
+        let is_ours = || match &self.manager {
+            Some(manager) => {
+                let keeps_port = self.earlier.as_ref().is_none_or(|earlier| earlier.port == self.choices.port);
+                keeps_port && manager.is_running(services::RELAY)
+            }
+            None => token.is_some_and(|token| reach::check_relay(&url, &token).is_ok()),
+        };
+        if reach::is_port_in_use(self.choices.port) && !is_ours() {
+            let advice = "stop it, or choose another port with --port. Nothing was changed";
+            return Err(format!("another program listens on {url}, perhaps a relay that you started; {advice}").into());
+        }
+        Ok(())
+    }
+}
+
+fn remove(
+    command: &SetupCommand,
+    installation: &Installation,
+    earlier: Option<&SetupChoices>,
+    manager: Option<&UserServiceManager>,
+) -> SetupResult<()> {
+    let mut plan = SetupPlan::default();
+    hooks::plan_removal(installation, earlier, &mut plan)?;
+    manager.map_or(Ok(()), |manager| manager.plan(&[], &mut plan))?;
+    notifier::plan_removal(installation, &mut plan);
+    plan.delete(&installation.launcher, "the launcher");
+    plan.delete(&installation.program_link, "the launcher's link");
+    plan.delete(&installation.choices, "your choices");
+    if plan.lines().is_empty() {
+        return say("There is nothing to remove.");
+    }
+    if !confirm(command, &plan)? {
+        return Ok(());
+    }
+    manager.map_or(Ok(()), |manager| manager.stop_others(&[]))?;
+    plan.apply()?;
+    manager
+        .map_or_else(|| say("\nStop the relay and `notify` if they are running."), |manager| manager.restart(&[]))?;
+    say("\nThe token, the relay's settings and the history stay until you delete them:")?;
+    let kept = [&installation.token, &installation.relay_config, &installation.data];
+    kept.iter().filter(|path| path.exists()).try_for_each(|path| say(&format!("  {}", path.display())))
+}
+
+/// Lists the changes, and returns whether to make them. Asks first if the input is a terminal.
+fn confirm(command: &SetupCommand, plan: &SetupPlan) -> SetupResult<bool> {
+    if plan.lines().is_empty() {
+        say("The files are up to date.")?;
+        return Ok(!command.is_dry_run);
+    }
+    say(if command.is_dry_run { "setup would:" } else { "setup will:" })?;
+    plan.lines().iter().try_for_each(|line| say(&format!("  {line}")))?;
+    if command.is_dry_run || command.skips_question || !io::stdin().is_terminal() {
+        return Ok(!command.is_dry_run);
+    }
+    write!(io::stdout(), "Continue? [Y/n] ")?;
+    io::stdout().flush()?;
+    let mut answer = String::new();
+    let is_answered = io::stdin().read_line(&mut answer)? > 0;
+    let agrees = is_answered && matches!(answer.trim().to_lowercase().as_str(), "" | "y" | "yes");
+    if agrees { Ok(true) } else { Err("cancelled; nothing was changed".into()) }
+}
+
+/// Prints lines of text. A closed output is ignored, so that it cannot end the command halfway through its changes.
+fn say(text: &str) -> SetupResult<()> {
+    match text.split('\n').try_for_each(|line| writeln!(io::stdout(), "{}", printable(line))) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,99 @@
+//! The changes that `setup` will make to files, with a line for the user about each.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access};
+
+use super::SetupResult;
+use crate::commands::client::user_files::{read_text, replace};
+
+#[derive(Default)]
+pub(super) struct SetupPlan {
+    changes: Vec<FileChange>,
+    lines: Vec<String>,
+}
+
+enum FileChange {
+    Write {
+        path: PathBuf,
+        /// The text that the change was computed from.
+        before: Option<String>,
+        text: String,
+        mode: Option<u32>,
+    },
+    Delete(PathBuf),
+}
+
+impl SetupPlan {
+    pub(super) fn lines(&self) -> &[String] {
+        &self.lines
+    }
+
+    /// Lists a step that the caller takes itself.
+    pub(super) fn announce(&mut self, line: String) {
+        self.lines.push(line);
+    }
+
+    /// Replaces the text `before` of a file, which keeps its permissions. Fails if its directory is read-only.
+    pub(super) fn edit(&mut self, path: &Path, before: Option<String>, text: String, what: &str) -> SetupResult<()> {
+        let resolved = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        if let Some(directory) = resolved.ancestors().find(|ancestor| ancestor.is_dir()) {
+            access(directory, Access::WRITE_OK).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        }
+        self.push_write(path, before, text, None, what);
+        Ok(())
+    }
+
+    /// Writes a private file, unless it has this text already.
+    pub(super) fn write(&mut self, path: &Path, text: &str, what: &str) -> Result<(), String> {
+        self.write_with_mode(path, text, 0o600, what)
+    }
+
+    pub(super) fn write_with_mode(&mut self, path: &Path, text: &str, mode: u32, what: &str) -> Result<(), String> {
+        let before = read(path)?;
+        if before.as_deref() != Some(text) {
+            self.push_write(path, before, text.to_owned(), Some(mode), what);
+        }
+        Ok(())
+    }
+
+    /// Writes a private file only if it is missing.
+    pub(super) fn create(&mut self, path: &Path, text: &str, what: &str) -> Result<(), String> {
+        if path.exists() { Ok(()) } else { self.write(path, text, what) }
+    }
+
+    pub(super) fn delete(&mut self, path: &Path, what: &str) {
+        if path.symlink_metadata().is_ok() {
+            self.lines.push(format!("delete {}: {what}", path.display()));
+            self.changes.push(FileChange::Delete(path.to_owned()));
+        }
+    }
+
+    fn push_write(&mut self, path: &Path, before: Option<String>, text: String, mode: Option<u32>, what: &str) {
+        let verb = if before.is_some() { "change" } else { "create" };
+        self.lines.push(format!("{verb} {}: {what}", path.display()));
+        self.changes.push(FileChange::Write { path: path.to_owned(), before, text, mode });
+    }
+
+    pub(super) fn apply(&self) -> Result<(), String> {
+        self.changes.iter().try_for_each(|change| match change {
+            // An agent can rewrite its settings while the user reads the plan.
+            FileChange::Write { path, before, .. } if read(path)? != *before => {
+                Err(format!("{} has changed in the meantime; run the command again", path.display()))
+            }
+            FileChange::Write { path, text, mode, .. } => {
+                replace(path, text, *mode).map_err(|error| format!("cannot write {}: {error}", path.display()))
+            }
+            // Disabling a service may have deleted its file.
+            FileChange::Delete(path) if path.symlink_metadata().is_err() => Ok(()),
+            FileChange::Delete(path) => {
+                fs::remove_file(path).map_err(|error| format!("cannot delete {}: {error}", path.display()))
+            }
+        })
+    }
+}
+
+fn read(path: &Path) -> Result<Option<String>, String> {
+    read_text(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}

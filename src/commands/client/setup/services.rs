@@ -1,0 +1,103 @@
+//! The services that `setup` runs, and their files for systemd and launchd.
+
+use std::io;
+use std::path::Path;
+
+use super::{SetupResult, relay_config};
+use crate::commands::client::installation::{Installation, SetupChoices};
+use crate::commands::client::user_files::path_text;
+
+pub(super) const RELAY: &str = "aep-relay";
+pub(super) const NOTIFIER: &str = "aep-relay-notify";
+
+/// Marks the service files that `setup` may replace and delete.
+pub(super) const MARK: &str = "Written by `aep-relay setup`.";
+
+pub(super) struct UserService {
+    pub(super) name: &'static str,
+    /// The program and its arguments.
+    pub(super) command: Vec<String>,
+}
+
+impl UserService {
+    /// Returns the relay, and then the notifier if there is a `destination`.
+    pub(super) fn chosen(
+        installation: &Installation,
+        choices: &SetupChoices,
+        destination: Option<&str>,
+    ) -> SetupResult<Vec<Self>> {
+        let launcher = path_text(&installation.launcher)?;
+        let token = ["--token-file".to_owned(), path_text(&installation.token)?];
+        let relay = [launcher.clone()].into_iter().chain(relay_config::relay_arguments(installation, choices)?);
+        let mut services = vec![Self { name: RELAY, command: relay.collect() }];
+        if let Some(destination) = destination {
+            let arguments = notify_arguments(installation, choices, destination)?;
+            let command = [launcher].into_iter().chain(arguments).chain(token).collect();
+            services.push(Self { name: NOTIFIER, command });
+        }
+        Ok(services)
+    }
+
+    /// Returns the systemd unit. It restarts without a limit, because the program is missing during some upgrades.
+    pub(super) fn unit(&self) -> String {
+        let (description, settings) = match self.name {
+            RELAY => ("Relay for coding agents' events".to_owned(), "Type=notify\nRestartSec=2"),
+            _ => (format!("Notifications about coding agents\nAfter={RELAY}.service"), "RestartSec=10"),
+        };
+        // systemd refuses some characters in the program's own path, but not in its arguments.
+        let command = self.command.iter().map(|word| unit_word(word)).collect::<Vec<_>>().join(" ");
+        format!(
+            "# {MARK} To change it, use `systemctl --user edit {name}`.\n\
+             [Unit]\nDescription={description}\nStartLimitIntervalSec=0\n\n\
+             [Service]\nExecStart=/bin/sh {command}\nSyslogIdentifier={name}\n{settings}\nRestart=always\n\
+             # Invalid settings.\nRestartPreventExitStatus=2\n\
+             # A stop by SIGTERM.\nSuccessExitStatus=143\nUMask=0077\n\n\
+             [Install]\nWantedBy=default.target\n",
+            name = self.name
+        )
+    }
+
+    /// Returns the property list of a launchd agent that appends its messages to `log`.
+    pub(super) fn property_list(&self, log: &Path) -> io::Result<String> {
+        let arguments: String = self.command.iter().map(|word| format!("    {}\n", xml_string(word))).collect();
+        Ok(format!(
+            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<!-- {MARK} -->\n\
+             <plist version=\"1.0\">\n<dict>\n  <key>Label</key>{}\n  \
+             <key>ProgramArguments</key>\n  <array>\n{arguments}  </array>\n  \
+             <key>RunAtLoad</key><true/>\n  <key>KeepAlive</key><true/>\n  \
+             <key>Umask</key><integer>63</integer>\n  <key>StandardErrorPath</key>{}\n</dict>\n</plist>\n",
+            xml_string(self.name),
+            xml_string(&path_text(log)?)
+        ))
+    }
+}
+
+/// Returns the arguments of `notify`, without its token. The user's flags come last, so that they take precedence.
+pub(super) fn notify_arguments(
+    installation: &Installation,
+    choices: &SetupChoices,
+    destination: &str,
+) -> io::Result<Vec<String>> {
+    let format = if destination.starts_with("https://hooks.slack.com/") { "slack" } else { "ntfy" };
+    let (to, state) = (path_text(&installation.notify_url)?, path_text(&installation.notify_state)?);
+    let url = choices.url().to_string();
+    let own = ["notify", "--url", &url, "--to-file", &to, "--format", format, "--state", &state];
+    let link = choices.link.iter().flat_map(|link| ["--link", link]);
+    let flags = choices.notify_flags.iter().flatten().map(String::as_str);
+    Ok(own.into_iter().chain(link).chain(flags).map(str::to_owned).collect())
+}
+
+/// Quotes one word of `ExecStart`, in which systemd would expand `%` and `$`.
+fn unit_word(word: &str) -> String {
+    let escaped = word.chars().map(|character| match character {
+        '%' | '$' | '\\' => format!("{character}{character}"),
+        '"' => "\\\"".to_owned(),
+        _ if character.is_ascii_control() => format!("\\x{:02x}", u32::from(character)),
+        _ => character.to_string(),
+    });
+    format!("\"{}\"", escaped.collect::<String>())
+}
+
+fn xml_string(text: &str) -> String {
+    format!("<string>{}</string>", text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"))
+}

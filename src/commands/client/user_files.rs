@@ -1,0 +1,81 @@
+//! Finds, reads and replaces files in the user's home directory.
+
+use std::error::Error;
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::path::{self, Path, PathBuf};
+use std::{env, process};
+
+use crate::base::text;
+
+/// A larger file is refused.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Returns the directory in `variable`, or else `default` in the home directory.
+pub(super) fn user_directory(variable: &str, default: &str) -> Result<PathBuf, Box<dyn Error>> {
+    let named = env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let directory = named.or_else(|| env::home_dir().map(|home| home.join(default)));
+    Ok(directory.ok_or_else(|| format!("cannot find the home directory; set HOME or {variable}"))?)
+}
+
+/// Reads a text file, or returns `None` if it is missing. UTF-8 keeps its line endings and whitespace, and loses only
+/// a byte order mark.
+pub(super) fn read_text(path: &Path) -> io::Result<Option<String>> {
+    let mut bytes = Vec::new();
+    match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        opened => opened?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?,
+    };
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
+    let decoded = text::decode(&bytes)?;
+    let utf8 = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    Ok(Some(utf8.map_or(decoded, |text| text.trim_start_matches('\u{feff}').to_owned())))
+}
+
+/// Creates a directory and its missing parents, which only the user can read.
+pub(super) fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Replaces a file atomically, following a symbolic link. Without a `mode`, the file keeps its permissions, and a new
+/// one is private.
+pub(super) fn replace(path: &Path, text: &str, mode: Option<u32>) -> io::Result<()> {
+    let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
+    path.parent().map_or(Ok(()), create_directory)?;
+    let next = path.with_added_extension(format!("{}.next", process::id()));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
+    let written = file.write_all(text.as_bytes()).and_then(|()| {
+        let old = || fs::metadata(&path).ok().map(|old| old.permissions());
+        if let Some(permissions) = mode.map(Permissions::from_mode).or_else(old) {
+            file.set_permissions(permissions)?;
+        }
+        file.sync_all()?;
+        fs::rename(&next, &path)
+    });
+    written.inspect_err(|_| drop(fs::remove_file(&next)))
+}
+
+/// Returns a path as absolute text, for a command line or a service file.
+pub(super) fn path_text(path: &Path) -> io::Result<String> {
+    let text = path::absolute(path)?.into_os_string().into_string();
+    text.map_err(|path| io::Error::other(format!("the path {} is not UTF-8", path.display())))
+}
+
+/// Returns an absolute path as one word of a shell command.
+pub(super) fn shell_path(path: &Path) -> io::Result<String> {
+    path_text(path).map(|text| shell_word(&text))
+}
+
+pub(super) fn shell_word(word: &str) -> String {
+    if !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+pub(super) fn shell_line(words: &[String]) -> String {
+    words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
+}

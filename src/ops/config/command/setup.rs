@@ -1,0 +1,93 @@
+//! The arguments of `aep-relay setup` and `aep-relay doctor`.
+
+use std::path::PathBuf;
+
+use clap::{ArgAction, ArgMatches, Command, value_parser};
+
+use super::hook::CodingAgent;
+use super::notify::{SecretSource, parse_link};
+use crate::ops::config::client::{flag, valued};
+use crate::ops::relay_url::RelayUrl;
+
+/// `aep-relay setup`. A choice that is `None` keeps its earlier value.
+#[derive(Debug, Clone)]
+pub(crate) struct SetupCommand {
+    /// An empty list stands for all agents that are installed.
+    pub(crate) agents: Option<Vec<CodingAgent>>,
+    pub(crate) hook_flags: Option<Vec<String>>,
+    /// The address at which a phone reaches the relay.
+    pub(crate) link: Option<RelayUrl>,
+    pub(crate) forgets_link: bool,
+    /// The URL that notifications are posted to.
+    pub(crate) notify: Option<SecretSource>,
+    pub(crate) notify_flags: Option<Vec<String>>,
+    pub(crate) stops_notifying: bool,
+    pub(crate) removes: bool,
+    pub(crate) is_dry_run: bool,
+    pub(crate) skips_question: bool,
+}
+
+impl SetupCommand {
+    pub(super) fn read(given: &ArgMatches) -> Self {
+        let agents = given.get_many::<String>("agent");
+        let notify_file = given.get_one("notify-file").cloned().map(SecretSource::File);
+        Self {
+            agents: agents
+                .map(|names| names.map(|name| CodingAgent::named(name)).collect::<Option<_>>().unwrap_or_default()),
+            hook_flags: given.get_one("hook-flags").cloned(),
+            link: given.get_one("link").cloned(),
+            forgets_link: given.get_flag("no-link"),
+            notify: given.get_one("notify").cloned().map(SecretSource::Value).or(notify_file),
+            notify_flags: given.get_one("notify-flags").cloned(),
+            stops_notifying: given.get_flag("no-notify"),
+            removes: given.get_flag("remove"),
+            is_dry_run: given.get_flag("dry-run"),
+            skips_question: given.get_flag("yes"),
+        }
+    }
+}
+
+pub(super) fn command() -> Command {
+    let flags = |name, help| {
+        let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
+        valued(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
+    };
+    let notify = ["notify", "notify-file", "notify-flags"];
+    Command::new("setup")
+        .about("Connect your coding agents, and run the relay as a user service")
+        .args([
+            valued("link", "URL", "Address at which your phone reaches the relay. Shows a QR code that signs it in")
+                .value_parser(parse_link),
+            flag("no-link", "Forget that address").conflicts_with("link"),
+            valued("notify", "URL", "Send notifications to this ntfy topic or Slack webhook"),
+            valued("notify-file", "FILE", "Read that URL from FILE, so that other users cannot see it")
+                .value_parser(value_parser!(PathBuf))
+                .conflicts_with("notify"),
+            flags("notify-flags", "More flags for `aep-relay notify`, such as '--finished --after 30s'"),
+            flag("no-notify", "Stop sending notifications").conflicts_with_all(notify),
+            valued("agent", "AGENT", "Connect only this agent (repeatable), or all that are installed [default: all]")
+                .action(ArgAction::Append)
+                .value_parser([&CodingAgent::ALL.map(CodingAgent::name)[..], &["all"]].concat()),
+            flags("hook-flags", "Replace the hooks' flags [default: '--capture redacted --wait-while-away']"),
+            flag("remove", "Remove the hooks and services. The token and the history stay")
+                .conflicts_with_all(notify)
+                .conflicts_with_all(["link", "agent", "hook-flags"]),
+            flag("dry-run", "Only list the changes"),
+            flag("yes", "Do not ask before making the changes").short('y'),
+        ])
+        .after_help(
+            "Examples:\n  aep-relay setup\n  aep-relay setup --link https://laptop.example.net --notify \
+             https://ntfy.example.com/agents\n\n\
+             The relay listens only on 127.0.0.1. Run the command again to change a choice; the others are kept.\n\
+             Exit status: 0 on success, 1 on failure, 2 invalid arguments.",
+        )
+}
+
+pub(super) fn doctor() -> Command {
+    Command::new("doctor").about("Check what setup installed, from the hooks to the notifications").after_help(
+        "Stops at the first problem and says how to fix it. Runs each agent's hook for a test session, and sends a \
+         test notification.\n\
+         Exit status: 0 if everything works, 1 if not.\n\n\
+         Example:\n  aep-relay doctor",
+    )
+}
