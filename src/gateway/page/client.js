@@ -15,7 +15,7 @@
  * @typedef {Envelope & Record<string, unknown>} RelayEvent
  *
  * @typedef {object} ClientOptions
- * @property {string | URL} [url] The relay's address. Default: where this module was loaded from.
+ * @property {string | URL} [url] The relay's address. Optional only if the relay served this module.
  * @property {string | (() => string | Promise<string>)} [token] A function is called before each connection and request.
  * @property {string} [agent] The name under which the client connects and sends commands. Default: "browser".
  *
@@ -38,6 +38,7 @@
  * @property {(status: Status) => void} [onStatus]
  *
  * @typedef {Selection & Handlers} Subscription
+ * @typedef {{readonly status: Status, readonly cursor: string, close: () => void}} SubscriptionHandle
  * @typedef {Selection & {limit?: number, before?: string | null, since?: string, until?: string, signal?: AbortSignal}} PageQuery
  * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true}} Page
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
@@ -73,6 +74,7 @@ const ACK_TYPES = ["control.accepted", "control.rejected"];
 /** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
 const ACKS_REMEMBERED_MAX = 1000;
 const SUBSCRIPTION_ID = "events";
+const URL_REQUIRED = "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
 
 /** Returns a random id. `crypto.randomUUID` is missing on pages served over plain HTTP. */
 export function randomId() {
@@ -162,8 +164,15 @@ export class RelayClient {
   /** @type {Status} */
   status = { state: "closed" };
   #url;
+  /** The module's address, if it replaces `url` and no relay has been found there yet. @type {string | undefined} */
+  #unverifiedModule;
   #token;
   #agent;
+  /** The clients that carry the subscriptions from `subscribe`. @type {Set<RelayClient>} */
+  #children = new Set();
+  #isChild = false;
+  /** Carries commands if the client has only such subscriptions. @type {{client: RelayClient, requests: number} | undefined} */
+  #sender;
   /** @type {Subscription} */
   #subscription = {};
   /** Set while the connection can carry requests. @type {WebSocket | undefined} */
@@ -188,14 +197,19 @@ export class RelayClient {
 
   /** @param {ClientOptions} [options] */
   constructor({ url, token = "", agent = "browser" } = {}) {
-    this.#url = url === undefined ? new URL(".", import.meta.url) : new URL(url, globalThis.location?.href);
+    if (url === undefined) {
+      // Bundlers take `import.meta.url` inside `new URL` for an import. Some replace it with a `file:` address.
+      this.#unverifiedModule = import.meta.url;
+      if (!/^https?:/.test(this.#unverifiedModule)) throw new TypeError(URL_REQUIRED);
+    }
+    this.#url = url === undefined ? new URL(".", this.#unverifiedModule) : new URL(url, globalThis.location?.href);
     this.#url.protocol = this.#url.protocol.replace("ws", "http");
     this.#url.pathname = this.#url.pathname.replace(/\/?$/, "/");
     this.#token = typeof token === "function" ? token : () => token;
     this.#agent = agent;
   }
 
-  /** Follows the relay's events until `close` is called. Replaces an earlier subscription. @param {Subscription} [subscription] */
+  /** Follows the relay's events until `close` is called. Replaces an earlier `connect`. @param {Subscription} [subscription] */
   connect(subscription = {}) {
     this.#subscription = subscription;
     this.cursor = subscription.cursor ?? "now";
@@ -207,10 +221,33 @@ export class RelayClient {
     this.#report({ state: "connecting" });
   }
 
-  /** Closes the connection and stops reconnecting. */
+  /**
+   * Adds a subscription that is independent of all others. Each has its own WebSocket.
+   * @param {Subscription} [subscription]
+   * @returns {SubscriptionHandle}
+   */
+  subscribe(subscription) {
+    const child = this.#newChild();
+    this.#children.add(child);
+    child.connect(subscription);
+    return {
+      get status() {
+        return child.status;
+      },
+      get cursor() {
+        return child.cursor;
+      },
+      close: () => void (this.#children.delete(child) && child.close()),
+    };
+  }
+
+  /** Ends all subscriptions, closes their connections and stops reconnecting. */
   close() {
+    for (const child of this.#children) child.close();
+    this.#children.clear();
+    this.#sender?.client.close();
+    this.#sender = this.#key = undefined;
     this.#restart();
-    this.#key = undefined;
     this.#report({ state: "closed" });
   }
 
@@ -232,6 +269,7 @@ export class RelayClient {
 
   /** Returns the sessions that can receive commands. @returns {Promise<{entries: Claim[], truncated: boolean}>} */
   async roster() {
+    if (this.#needsSender) return this.#withSender((sender) => sender.roster());
     const id = randomId();
     const deadline = performance.now() + REPLY_TIMEOUT_MS;
     if (!(await this.#connected(deadline))) throw new Error("not connected to the relay");
@@ -247,6 +285,7 @@ export class RelayClient {
    * @returns {Promise<Outcome>}
    */
   async command(command, { timeoutMs = REPLY_TIMEOUT_MS } = {}) {
+    if (this.#needsSender) return this.#withSender((sender) => sender.command(command, { timeoutMs }));
     const id = command.id ?? randomId();
     const deadline = performance.now() + timeoutMs;
     const { filter, capture } = this.#subscription;
@@ -266,6 +305,46 @@ export class RelayClient {
     } finally {
       if (subscribes) this.#socket?.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
     }
+  }
+
+  #newChild() {
+    const child = new RelayClient({ url: this.#url, token: this.#token, agent: this.#agent });
+    child.#unverifiedModule = this.#unverifiedModule;
+    child.#isChild = true;
+    return child;
+  }
+
+  get #isStopped() {
+    return ["closed", "failed"].includes(this.status.state);
+  }
+
+  get #needsSender() {
+    return this.#children.size > 0 && this.#isStopped;
+  }
+
+  /**
+   * Runs a request on a connection that no subscriber can close. Concurrent requests share it, which keeps their order.
+   * @template T @param {(sender: RelayClient) => Promise<T>} request
+   */
+  async #withSender(request) {
+    const sender = (this.#sender ??= { client: this.#newChild(), requests: 0 });
+    // This filter matches no event.
+    if (sender.requests++ === 0) sender.client.connect({ filter: { type: ACK_TYPES, cause: randomId() } });
+    try {
+      return await request(sender.client);
+    } finally {
+      if (--sender.requests === 0) sender.client.close();
+    }
+  }
+
+  /** Fails if the server that has this module is running, but is not a relay. A relay refuses a plain `GET /socket`. */
+  async #verifyDefaultUrl() {
+    const statusOf = (/** @type {string | URL} */ url) =>
+      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, () => {}).then((reply) => reply?.status, () => 0);
+    if (!this.#unverifiedModule || (await statusOf(this.#unverifiedModule)) !== 200) return;
+    const status = await statusOf(this.#address("socket", {}));
+    if (status !== 200 && status !== 404) this.#unverifiedModule = undefined;
+    else if (this.#unverifiedModule && !this.#isStopped) this.#fail(URL_REQUIRED);
   }
 
   /** @param {PageQuery} query @param {string} [session] */
@@ -342,6 +421,7 @@ export class RelayClient {
       const identity = { agent: this.#agent };
       socket.send(JSON.stringify({ type: "hello", versions: ["0.1"], role: "consumer", identity, capabilities: {} }));
       monitor.socket = socket;
+      this.#unverifiedModule = undefined;
       if (!downloads) subscribe();
     };
     socket.onmessage = ({ data }) => {
@@ -474,6 +554,7 @@ export class RelayClient {
     const timer = setTimeout(open, Math.max(minimumMs, backoff * (1 - Math.random() / 2)));
     signal.addEventListener("abort", () => clearTimeout(timer));
     globalThis.addEventListener?.("online", open, { signal });
+    this.#verifyDefaultUrl();
     this.#report({ state: "reconnecting", reason });
   }
 
@@ -486,12 +567,15 @@ export class RelayClient {
   /** @param {Status} status */
   #report(status) {
     this.status = status;
-    this.#subscription.onStatus?.(status);
+    const notify = () => this.#subscription.onStatus?.(status);
+    // The handler may use the handle that `subscribe` has yet to return, and its errors must not affect other subscribers.
+    if (this.#isChild) queueMicrotask(notify);
+    else notify();
   }
 
   /** Waits for a connection. Returns whether there is one before the deadline. @param {number} deadline */
   async #connected(deadline) {
-    while (!this.#socket && !["closed", "failed"].includes(this.status.state) && performance.now() < deadline)
+    while (!this.#socket && !this.#isStopped && performance.now() < deadline)
       await this.#next(({ type }) => type === "subscribed" || type === "hello", deadline);
     return !!this.#socket && performance.now() < deadline;
   }

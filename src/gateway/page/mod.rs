@@ -10,9 +10,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
+use super::routes::OwnEndpoint;
 use crate::engine::service::Response;
+use crate::ops::metrics;
+use crate::protocol::routes::{Auth, Path};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
+
+/// The page's routes. They apply only to a request that [`is_requested`] accepts.
+pub(super) const PATHS: &[Path<OwnEndpoint>] = &[route("/"), route(CLIENT_PATH)];
 
 const CLIENT_PATH: &str = "/client.js";
 const CLIENT_SOURCE: &str = include_str!("client.js");
@@ -33,14 +39,16 @@ const SCRIPT: &str = concat!(
     include_str!("script/list.js"),
     include_str!("script/timeline.js"),
     include_str!("script/channel.js"),
-    include_str!("script/fields.js"),
     include_str!("script/request.js"),
+    include_str!("script/prompt.js"),
+    include_str!("script/fields.js"),
     include_str!("script/card.js"),
     include_str!("script/inbox.js"),
     include_str!("script/commands.js"),
     include_str!("script/view.js"),
     include_str!("script/loader.js"),
     include_str!("script/older.js"),
+    include_str!("script/answerable.js"),
     include_str!("script/follow.js"),
     include_str!("script/controls.js"),
 );
@@ -48,9 +56,7 @@ const SCRIPT: &str = concat!(
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
-    // Leaving out the comment lines keeps the page small.
-    let code = SCRIPT.split_inclusive('\n').filter(|line| !is_comment(line.trim()));
-    let script: String = [CLIENT_SOURCE].into_iter().chain(code).collect();
+    let script = CLIENT_SOURCE.to_owned() + &without_comment_lines(SCRIPT);
     let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
@@ -67,6 +73,16 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
 });
 static CLIENT: LazyLock<BrowserFile> =
     LazyLock::new(|| BrowserFile::new("text/javascript; charset=utf-8", CLIENT_SOURCE.to_owned(), Vec::new()));
+
+const fn route(pattern: &'static str) -> Path<OwnEndpoint> {
+    let methods = &[("GET", Auth::Open, OwnEndpoint::Page), ("HEAD", Auth::Open, OwnEndpoint::Page)];
+    Path { pattern, label: metrics::Endpoint::Page, methods }
+}
+
+/// Removes the lines of JavaScript that hold only a comment, which keeps a page small.
+pub(crate) fn without_comment_lines(script: &str) -> String {
+    script.split_inclusive('\n').filter(|line| !is_comment(line.trim())).collect()
+}
 
 /// Returns whether a line of JavaScript holds only a comment.
 fn is_comment(line: &str) -> bool {

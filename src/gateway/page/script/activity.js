@@ -60,25 +60,42 @@ function activityAfter(marks) {
   let main = "";
   /** @type {Set<string | undefined>} */
   const subagents = new Set();
-  /** The runs in which subagents began. A run that starts only afterwards is the subagent's own. @type {Set<string | undefined>} */
-  const delegated = new Set();
+  /** The subagent that began in each run. @type {Map<string | undefined, string | undefined>} */
+  const delegated = new Map();
+  /** The runs that started only after a subagent began in them. Each is that subagent's own. @type {Set<string | undefined>} */
+  const ownRuns = new Set();
+  /** The other runs that have started and not ended. @type {Set<string | undefined>} */
+  const openRuns = new Set();
   /** @type {Set<string | undefined>} */
   const endedRuns = new Set();
   let latestEpoch = 0;
   for (const { meaning, run, subject, epoch } of marks) {
-    if (epoch > latestEpoch || meaning === "opened" || meaning === "ended") subagents.clear();
+    if (epoch > latestEpoch || meaning === "opened" || meaning === "ended") for (const set of [subagents, openRuns]) set.clear();
     latestEpoch = epoch;
     if (meaning === "opened" || meaning === "ended") main = meaning === "ended" ? "ended" : "idle";
     else if (meaning === "compacted") main ||= "idle";
     else if (meaning === "prompting") main = main === "failed" || main === "ended" ? main : "idle";
     else if (meaning === "spawned") {
       subagents.add(subject);
-      if (run !== undefined) delegated.add(run);
-    } else if (meaning === "joined") subagents.delete(subject);
-    else if (meaning === "started") main = delegated.has(run) ? main : "working";
-    else if (meaning === "finished" || meaning === "failed") {
-      main = meaning === "failed" ? "failed" : "idle";
-      endedRuns.add(run).add(undefined);
+      if (run !== undefined) delegated.set(run, subject);
+    } else if (meaning === "joined") {
+      subagents.delete(subject);
+      // Older hooks do not end a subagent's run.
+      if (!delegated.has(run)) openRuns.delete(run);
+    } else if (meaning === "started") {
+      if (delegated.has(run) && !openRuns.has(run) && !endedRuns.has(run)) ownRuns.add(run);
+      if (ownRuns.has(run)) continue;
+      openRuns.add(run);
+      main = "working";
+    } else if (meaning === "finished" || meaning === "failed") {
+      endedRuns.add(run);
+      openRuns.delete(run);
+      // A subagent whose run fails may not report that it has stopped.
+      if (ownRuns.has(run)) subagents.delete(delegated.get(run));
+      // A subagent's later runs look like the main agent's, but the two overlap.
+      if (ownRuns.has(run) || (delegated.size && openRuns.size)) continue;
+      if (main !== "ended") main = meaning === "failed" ? "failed" : "idle";
+      endedRuns.add(undefined);
     } else {
       // A result or a notice that follows the end of its run is not new work.
       const isLate = meaning === "report" && (endedRuns.has(run) || main === "ended");

@@ -3,8 +3,8 @@
 //
 // The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
 // line.
-/* global asText, cell, deadlineOf, el, isObject, itemsOf, localTime, member, oneLine, redraw, relayNow, renderField,
-   renderText, revealed, selectSession, setText, span, state */
+/* global asText, cell, deadlineOf, el, firstLine, isObject, itemsOf, localTime, member, oneLine, redraw, relayNow,
+   renderField, renderLabel, renderPrompt, renderText, revealed, selectSession, setText, span, state */
 /* exported QuestionCard */
 
 const RESPOND = "control.attention.respond";
@@ -14,27 +14,31 @@ const QUESTION_CHARS = 1_000_000;
 /** The time left is highlighted below this number of milliseconds. */
 const URGENT_MS = 15_000;
 
+/** The members of an option, a field or a choice that its control shows. */
+const ITEM_MEMBERS = ["id", "label", "type", "required", "multi", "other", "min", "max", "choices"];
+
 /** @typedef {[name: string, value: unknown]} Detail */
 
 /** Returns the members of an object other than the named ones. @param {object} object @param {string[]} names */
 const membersExcept = (object, names) => Object.entries(object).filter(([name]) => !names.includes(name));
 
-/** Returns what the controls for a list of options, fields or choices leave out. @param {string} name @param {unknown} list @returns {Detail[]} */
+/**
+ * Returns what the controls for a list of options, fields or choices leave out.
+ * @param {string} name @param {unknown} list @returns {Detail[]}
+ */
 function unshownIn(name, list) {
   if (list === undefined) return [];
   if (!Array.isArray(list) || itemsOf(list).length < list.length) return [[name, list]];
   return itemsOf(list).flatMap((item) => [
-    ...membersExcept(item, ["id", "label", "type", "required", "multi", "other", "min", "max", "choices"]).map(
-      ([key, value]) => /** @type {Detail} */ ([`${item.label}: ${key}`, value]),
-    ),
-    ...unshownIn(`${item.label}: choices`, item.choices),
+    ...membersExcept(item, ITEM_MEMBERS).map(([key, value]) => /** @type {Detail} */ ([`${firstLine(item.label)}: ${key}`, value])),
+    ...unshownIn(`${firstLine(item.label)}: choices`, item.choices),
   ]);
 }
 
 /** Returns the members of a question's data that neither its heading, its prompt nor its controls show. @param {AepEvent} request */
 function detailsOf(request) {
   const { data } = request;
-  const shown = ["prompt", "options", "fields", "respond_via", "needs_hold"];
+  const shown = ["prompt", "command_range", "options", "fields", "respond_via", "needs_hold"];
   if (asText(data.kind) !== undefined) shown.push("kind");
   if (deadlineOf(request) || data.expires_at === undefined) shown.push("expires_at");
   return [...membersExcept(data, shown), ...unshownIn("options", data.options), ...unshownIn("fields", data.fields)];
@@ -55,6 +59,21 @@ const showsArguments = (prompt, args) =>
   isObject(args) &&
   Object.entries(args).every(([name, value]) => value === null || prompt.includes(typeof value === "string" ? value : `${name}: ${JSON.stringify(value)}`));
 
+/** Returns whether a form already shows all of the arguments of a tool that asks questions. @param {unknown} fields @param {unknown} args */
+function showsQuestions(fields, args) {
+  const labels = itemsOf(fields).flatMap((field) => [field, ...itemsOf(field.choices)]).map(({ label }) => label).join("\n");
+  /** @param {[string, unknown]} member @returns {boolean} */
+  const isShown = ([name, value]) =>
+    value && typeof value === "object" ? Object.entries(value).every(isShown) : name === "multiSelect" || labels.includes(String(value));
+  return !!labels && isObject(args) && Object.keys(args).join() === "questions" && Object.entries(args).every(isShown);
+}
+
+/** Renders the fields of a form that only the terminal can answer. @param {Record<string, unknown>} data @returns {HTMLElement[]} */
+function renderForm(data) {
+  const fields = itemsOf(data.fields).map((spec) => renderField(spec).element);
+  return fields.length ? [el("fieldset", { disabled: true }, ...fields)] : [];
+}
+
 class QuestionCard {
   /** @type {Attempt | undefined} */
   attempt;
@@ -62,6 +81,8 @@ class QuestionCard {
   obstacle = "";
   /** Whether the card has its request and its controls. */
   isFilled = false;
+  /** Resolves when it has them. @type {Promise<void> | undefined} */
+  filling;
   /** @type {Session | undefined} */
   session;
   /** @type {HTMLElement} */
@@ -113,18 +134,19 @@ class QuestionCard {
     if (isInTerminal) this.obstacle = "Waiting in the terminal. Answer in the agent's own interface.";
 
     const args = cause?.type === "tool.requested" ? (cause.data.args ?? cause.data.args_redacted) : undefined;
-    if (JSON.stringify([subject, data, oddData, args]).length > QUESTION_CHARS) {
+    const content = JSON.stringify([subject, data, oddData, args]);
+    if (content.length > QUESTION_CHARS) {
       this.obstacle = "This question is too large to show in full. Answer it in the agent or with aep-relay send.";
       return;
     }
     const prompt = data.prompt ?? oddData ?? "";
     const text = asText(prompt) ?? JSON.stringify(prompt);
     const details = detailsOf(request);
-    if (args !== undefined && !showsArguments(text, args))
+    if (args !== undefined && !showsArguments(text, args) && !showsQuestions(data.fields, args))
       details.push([`${asText(member(cause?.data, "tool.name")) ?? "tool"} arguments`, args]);
-    this.request.append(text ? renderText(text, subject) : el("p", { className: "dim" }, "The agent sent no prompt."));
+    this.request.append(...renderPrompt(text, request, content));
     if (details.length) this.request.append(renderDetails(details));
-    if (isInTerminal) return;
+    if (isInTerminal) return void this.request.append(...renderForm(data));
     if (attributes.capture === "metadata" || attributes.capture === "none")
       this.request.append(el("p", { className: "caution" }, "This question carries only metadata, so it may not show all that you approve."));
     this.renderControls(data);
@@ -140,8 +162,8 @@ class QuestionCard {
     const reply = el("input", { className: "reply", name: "reply", autocomplete: "off", enterKeyHint: "send" });
     reply.ariaLabel = reply.placeholder = "Or type a reply and press Enter";
     for (const { id, label } of options) {
-      const onclick = () => this.send(label, { option: id, text: reply.value || undefined }, !!reply.value);
-      buttons.append(el("button", { type: "button", onclick }, revealed(label)));
+      const onclick = () => this.send(firstLine(label), { option: id, text: reply.value || undefined }, !!reply.value);
+      buttons.append(el("button", { type: "button", onclick }, ...renderLabel(label)));
     }
     if (!isForm && (data.kind === "input" || !options.length))
       fields.push(renderField({ id: "text", label: "Your answer", required: !options.length }));
@@ -192,7 +214,8 @@ class QuestionCard {
   updateStatus() {
     const { closed } = this.question;
     const isSent = this.attempt?.state === "sent" || this.attempt?.state === "accepted";
-    const obstacle = closed || isSent ? "" : this.obstacle || this.channel.obstacle(RESPOND);
+    const silence = this.session?.isSilent && `No event for ${span(relayNow() - this.session.lastMs, true)}. The agent has probably stopped.`;
+    const obstacle = closed || isSent ? "" : silence || this.obstacle || this.channel.obstacle(RESPOND);
     const own = closed && !["rejected", "undelivered"].includes(this.attempt?.state ?? "") ? "" : this.attempt?.status;
     const isDisabled = isSent || !!closed || !!obstacle;
     // A control that is disabled loses the focus.

@@ -26,7 +26,12 @@ class Roster {
   askedAt = -Infinity;
   /** When the next request is due. */
   dueAt = 0;
-  isPolling = false;
+  /** Whether the latest reply listed every session that has an agent. */
+  isExhaustive = false;
+  /** The request in flight. @type {Promise<void> | undefined} */
+  request;
+  /** Stops waiting for the reply to that request. @type {(() => void) | undefined} */
+  abandon;
 
   /** @param {RelayClient} client */
   constructor(client) {
@@ -37,19 +42,43 @@ class Roster {
     return ["replaying", "live"].includes(this.client.status.state);
   }
 
-  /** Refreshes the entries if that is due. */
+  /** Returns whether a session is known to have no agent that could receive an answer. @param {string} session */
+  lacks(session) {
+    return !state.hasCommands || (this.isExhaustive && !this.bySession.has(session));
+  }
+
+  /** Makes the next request due at once. */
+  invalidate() {
+    this.dueAt = 0;
+  }
+
+  /** Handles a change of the connection's state. A reply never arrives once its connection has ended. */
+  onStatus() {
+    if (!this.isConnected) this.abandon?.();
+  }
+
+  /** Refreshes the entries if that is due. Resolves when the relay has replied, or the connection has ended. */
   async poll() {
+    const canAsk = state.hasCommands && (this.isConnected || this.client.status.state === "connecting");
+    if (!this.request && canAsk && performance.now() >= this.dueAt) this.request = this.refresh();
+    await this.request;
+  }
+
+  async refresh() {
     const now = performance.now();
-    if (this.isPolling || !state.hasCommands || !this.isConnected || now < this.dueAt) return;
     this.dueAt = now + ROSTER_INTERVAL;
-    this.isPolling = true;
-    const reply = await this.client.roster().catch(() => undefined);
-    this.bySession = new Map();
-    for (const claim of reply?.entries ?? []) this.bySession.set(claim.session, [...(this.bySession.get(claim.session) ?? []), claim]);
+    /** @type {Promise<"abandoned">} */
+    const abandoned = new Promise((resolve) => (this.abandon = () => resolve("abandoned")));
+    const reply = await Promise.race([this.client.roster().catch(() => undefined), abandoned]);
+    this.request = undefined;
+    redraw();
+    if (reply === "abandoned") return this.invalidate();
     this.extent = !reply ? "failed" : reply.truncated ? "truncated" : "complete";
     this.askedAt = now;
-    this.isPolling = false;
-    redraw();
+    if (!reply) return;
+    this.isExhaustive = !reply.truncated;
+    this.bySession = new Map();
+    for (const claim of reply.entries) this.bySession.set(claim.session, [...(this.bySession.get(claim.session) ?? []), claim]);
   }
 }
 
@@ -61,7 +90,7 @@ class Channel {
   constructor(roster, session) {
     this.roster = roster;
     this.session = session;
-    roster.dueAt = 0;
+    roster.invalidate();
   }
 
   /** The connections that claim the session, or `undefined` until they are known. */

@@ -1,6 +1,6 @@
 // @ts-check
 // Starts the watch page, connects its buttons and fields, and draws it.
-/* global $, EventList, Follower, Inbox, ROWS_MAX, Roster, Search, SessionView, base, compile, count, el, fetchWhole,
+/* global $, EventList, Follower, Inbox, ROWS_MAX, Search, SessionView, base, compile, count, el, fetchWhole,
    isNarrowed, localTime, messageOf, quoted, randomId, redraw, rememberToken, savedToken, setText, showLink, signIn, signOut, state */
 
 /** Milliseconds before an unreachable relay is asked again to check the token. */
@@ -9,7 +9,7 @@ const SIGN_IN_RETRY = 2000;
 const PRESS_MS = 2000;
 
 const follower = new Follower();
-const roster = new Roster(follower.client);
+const { roster } = follower;
 const inbox = new Inbox(follower, roster);
 const eventList = new EventList();
 /** The smoothed number of events per second, with the time and the count of its last update. */
@@ -35,7 +35,7 @@ function draw() {
   $("sessions").ariaBusy = String(!follower.isCurrent || follower.isListing || follower.isSearching || !!follower.loader?.wanted.size);
   const session = view && sessions.byName.get(view.name);
   inbox.draw();
-  if ((view && session?.activity !== "ended") || [...inbox.open.keys()].some(({ isInTerminal }) => !isInTerminal)) roster.poll();
+  if ((view && session?.activity !== "ended") || sessions.hasQuestions) roster.poll();
   view?.draw(session, eventList);
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name));
   $("first").hidden = !follower.isCurrent || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
@@ -145,7 +145,7 @@ async function enter(candidate) {
     return void setTimeout(() => mine === signIns && enter(candidate), SIGN_IN_RETRY);
   }
   state.token = accepted ?? "";
-  if (field("remember").checked) rememberToken(state.token);
+  if (accepted !== null && field("remember").checked) rememberToken(state.token);
   $("login").hidden = accepted !== null;
   $("watch").hidden = $("notify").hidden = accepted === null;
   $("logout").hidden = !state.token;
@@ -156,7 +156,7 @@ async function enter(candidate) {
     return;
   }
   const url = base === "http://127.0.0.1:8787/" ? "" : ` --url ${quoted(base.replace(/\/$/, ""))}`;
-  $("install").textContent = `aep-relay hook install codex --capture redacted --wait-unattended 1s${url}`;
+  $("install").textContent = `aep-relay hook install codex --capture redacted --wait-while-away${url}`;
   $("tokenless").hidden = state.hasCommands;
   $("tokened").hidden = !state.hasCommands;
   $("hello").textContent = `curl ${quoted(`${base}events`)}${bearer()} \\
@@ -262,6 +262,7 @@ if (!Number.isNaN(linkedMs)) {
   state.until = new Date(linkedMs).toISOString();
   field("until").value = fieldTime(state.until);
 }
+if (linked.has("token") && linked.get("remember") === "1") field("remember").checked = true;
 // Selecting rewrites the address, which removes a token from the address bar.
 selectSession(linked.get("session") ?? undefined);
 if (state.view && linked.has("question")) openQuestion(state.view.name, linked.get("question") ?? "");

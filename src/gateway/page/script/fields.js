@@ -1,7 +1,7 @@
 // @ts-check
 // The input controls for the fields of a question.
-/* global asText, el, isObject, randomId, revealed */
-/* exported renderField */
+/* global asText, el, highlighted, isObject, randomId, revealed */
+/* exported firstLine, renderField */
 
 /**
  * @typedef {Record<string, unknown> & {id: string, label: string}} Item An option, a field or a choice.
@@ -23,12 +23,22 @@ function itemsOf(list) {
   });
 }
 
+/** Returns the label of an option or a choice without its description. @param {string} label */
+const firstLine = (label) => label.split("\n", 1)[0];
+
+/** Renders the label of an option or a choice. Any lines after the first are its description. @param {string} label @returns {Node[]} */
+function renderLabel(label) {
+  const [name, ...description] = label.split("\n");
+  const lines = description.length ? [el("span", { className: "description dim" }, highlighted(description.join("\n")))] : [];
+  return [highlighted(name), ...lines];
+}
+
 /** Renders a field. One of an unknown type takes text. @param {Item} spec @returns {Field} */
 function renderField(spec) {
   const required = spec.required === true;
   const bound = (/** @type {string} */ word, /** @type {unknown} */ value) => asText(value) && `${word} ${value}`;
   const hints = [required && "required", bound("at least", spec.min), bound("at most", spec.max)].filter(Boolean).join(", ");
-  const caption = el("span", {}, revealed(spec.label), el("small", { className: "dim" }, revealed(hints && ` (${hints})`)));
+  const caption = el("span", {}, highlighted(spec.label), el("small", { className: "dim" }, revealed(hints && ` (${hints})`)));
   if (spec.type === "boolean" || spec.type === "select") return renderChoices(spec, caption);
   const isNumber = spec.type === "number";
   /** @type {HTMLInputElement} */
@@ -58,7 +68,7 @@ function renderChoices(spec, caption) {
   const other = el("input", { name: randomId(), autocomplete: "off" });
   /** @type {HTMLElement} */
   const element = el("fieldset", { className: "choices" }, el("legend", {}, caption));
-  choices.forEach(({ label }, index) => element.append(el("label", {}, boxes[index], " ", revealed(label))));
+  choices.forEach(({ label }, index) => element.append(el("label", {}, boxes[index], " ", ...renderLabel(label))));
   if (isSelect && spec.other === true) element.append(el("label", {}, "Other: ", other));
 
   const value = () => {

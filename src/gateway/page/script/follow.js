@@ -1,16 +1,18 @@
 // @ts-check
 // Follows the relay through `RelayClient`, which reconnects and resumes by itself.
 //
-// The page lists the sessions from `/history`. It then replays the few types of event that name sessions and open or
-// close questions, so that it finds every open question however much history there is. Finally, it subscribes to all
-// events from the cursor of the list. If the relay keeps its history on disk or in a cluster, the replay covers only
-// recent events, and `SessionLoader` reads the same types for each older session that the page needs. The list then
-// begins with one page, and grows on demand.
+// The page first opens the connection that brings new events and carries commands, and shows the questions that can be
+// answered now. Only then does it load the past, which never interrupts that connection.
+//
+// It lists the sessions from `/history`. On a second connection it replays the few types of event that name sessions and
+// open or close questions, so that it finds every open question however much history there is. If the relay keeps its
+// history on disk or in a cluster, the replay covers only recent events, and `SessionLoader` reads the same types for
+// each older session that the page needs. The list then begins with one page, and grows on demand.
 //
 // If the connection falls behind, questions move to a new connection, where no other event can delay them.
-/* global $, ACK_TYPES, CLOSED_BY, EventStore, Notifier, RESPOND, RelayError, SEARCHED_SESSIONS, SESSIONS,
-   SESSION_ROWS, SessionList, SessionLoader, count, enter, eventsOf, hasIndex, isNarrowed, mayWait, messageOf, newClient,
-   parseEvent, redraw, relayNow, setText, signIn, span, state */
+/* global $, ACK_TYPES, CLOSED_BY, EventStore, LOADED_EVENTS, Notifier, RESPOND, RelayError, Roster,
+   SEARCHED_SESSIONS, SESSIONS, SESSION_ROWS, SessionList, SessionLoader, count, enter, eventsOf, excludesRelay, hasIndex,
+   isNarrowed, mayWait, messageOf, newClient, offerEarly, parseEvent, redraw, relayNow, setText, showAnswerable, signIn, span, state */
 /* exported Follower */
 
 const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
@@ -47,7 +49,10 @@ class Follower {
   client = newClient();
   /** Brings the events for the list while `isSplit` is true. */
   listClient = newClient();
-  sessions = new SessionList();
+  /** Replays the past questions, and is closed afterwards. */
+  replayClient = newClient();
+  roster = new Roster(this.client);
+  sessions = new SessionList(this.roster);
   recent = new EventStore(RECENT_EVENTS, false);
   notifier = new Notifier();
   /** Set if the sessions are read one by one. @type {SessionLoader | undefined} */
@@ -66,6 +71,8 @@ class Follower {
   areEventsLate = false;
   /** Whether the sessions have been listed for the current filter. */
   isListed = false;
+  /** Until the replay has ended, the live events that affect questions. They may overtake a request that they close. @type {AepEvent[] | undefined} */
+  overtaking = [];
   /** Whether the questions are up to date. During a replay, a question can look open although its answer follows. */
   isCurrent = false;
   /** Live events received so far. */
@@ -89,8 +96,8 @@ class Follower {
     this.isListed = this.isListing = this.isSearching = this.isCurrent = false;
     this.loader = this.older = undefined;
     this.listedCount = 0;
-    this.client.close();
-    this.listClient.close();
+    this.overtaking = [];
+    for (const client of [this.client, this.listClient, this.replayClient]) client.close();
   }
 
   clear() {
@@ -98,28 +105,38 @@ class Follower {
   }
 
   /** Starts again with the current filter and token. */
-  async start() {
+  start() {
     this.stop();
-    const { signal } = this.watching;
-    const { filter, until } = state;
     if (!this.awaySince) showLink("connecting", "connecting");
     for (const session of this.sessions.byName.values()) session.matchMs = undefined;
+    this.load(!this.recent.keys.size, this.watching.signal);
+  }
+
+  /** Connects and loads the past. Tries again after a failure. @param {boolean} needsBackfill @param {AbortSignal} signal */
+  async load(needsBackfill, signal) {
+    const { filter, until } = state;
     try {
+      if (this.client.status.state === "closed") {
+        const { cursor } = await this.client.sessions({ filter, limit: 0, signal });
+        signal.throwIfAborted();
+        this.followLive(cursor);
+        // The load finds these questions too, and reports any error.
+        await showAnswerable(this, signal).catch(() => undefined);
+      }
       const all = await this.listSessions({ signal });
       const shown = isNarrowed() ? await this.listSessions({ filter, until, signal }) : all;
-      const { cursor, entries } = shown;
+      const { entries } = shown;
       if (signal.aborted) return;
       if (all.recent) this.loadSeparately(!!all.next, signal);
       this.addSessions(all.entries);
       this.addMatches(shown);
       this.isListed = true;
       if (state.view) this.loader?.want(state.view.name);
-      const replayed = this.followQuestions(all, cursor);
-      if (this.isSplit && !until) this.followEvents(this.listClient, cursor, filter);
+      const replayed = this.replay(all);
       state.view?.reload(this.isSplit);
-      const newest = until ? entries.toSorted((a, b) => b.latest.ms - a.latest.ms) : entries;
+      const newest = until ? entries.toSorted((a, b) => b.latest.sortMs - a.latest.sortMs) : entries;
       redraw();
-      if (this.recent.keys.size) return;
+      if (!needsBackfill) return;
       // The preview can be megabytes long, so it must not compete with the questions for a slow link.
       await replayed;
       await this.backfill(newest.slice(0, BACKFILL.sessions).map(({ session }) => session), signal);
@@ -132,7 +149,7 @@ class Follower {
         return showLink("away", "not watching");
       }
       this.disconnected(`cannot list the sessions (${messageOf(error)})`);
-      setTimeout(() => signal.aborted || this.start(), LIST_RETRY);
+      setTimeout(() => signal.aborted || this.load(needsBackfill, signal), LIST_RETRY);
     }
     redraw();
   }
@@ -145,7 +162,6 @@ class Follower {
   async listSessions(query, wanted = SESSION_ROWS) {
     /** @type {ListedSession[]} */
     const entries = [];
-    let cursor = "";
     /** Where the recent events start, if the relay has more than its memory. @type {string | undefined} */
     let recent;
     let { before } = query;
@@ -154,11 +170,10 @@ class Follower {
       const page = await this.client.sessions({ ...query, capture: "none", limit: Math.min(wanted, 1000), before });
       for (const { session, first, latest } of page.sessions)
         entries.push({ session, first: parseEvent("", first), latest: parseEvent("", latest) });
-      cursor ||= page.cursor;
       recent ??= page.recent_cursor;
       before = page.next;
     }
-    return { cursor, entries, recent, next: before };
+    return { entries, recent, next: before };
   }
 
   /** @param {ListedSession[]} entries */
@@ -241,33 +256,42 @@ class Follower {
     // Interleave the sessions by time, but keep each session's order even if its clock jumps back.
     const timed = pages.reverse().flatMap((events) => {
       let ms = -Infinity;
-      return events.map((event) => ({ event, ms: (ms = Math.max(ms, event.ms)) }));
+      return events.map((event) => ({ event, ms: (ms = Math.max(ms, event.sortMs)) }));
     });
     if (!signal.aborted) this.recent.prepend(timed.sort((a, b) => a.ms - b.ms).map(({ event }) => event));
   }
 
-  /**
-   * Replays the questions, and resolves when they are up to date.
-   * @param {Listing} listed @param {string} cursor Where all events start after the replay.
-   * @returns {Promise<void>}
-   */
-  followQuestions(listed, cursor) {
+  /** Replays the questions, and resolves when they are up to date. @param {Listing} listed @returns {Promise<void>} */
+  replay(listed) {
     return new Promise((resolve) => {
-      this.client.connect({
+      this.replayClient.connect({
         cursor: listed.recent ?? "start",
         filter: LIFECYCLE,
         onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
-        onGap: ({ reason }) => (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) && this.start(),
-        onStatus: (status) => {
-          if (status.state === "live") {
-            resolve();
-            this.searchOlder(listed);
-          }
-          if (status.state === "live" && !this.isSplit) this.followEvents(this.client, cursor);
-          else this.onStatus(status);
+        onGap: (gap) => this.restartAfter(gap),
+        onStatus: ({ state: link }) => {
+          if (link !== "live") return;
+          this.replayClient.close();
+          this.searchOlder(listed);
+          for (const event of this.overtaking ?? []) this.applyLifecycle(event);
+          this.overtaking = undefined;
+          this.onStatus(this.client.status);
+          resolve();
         },
       });
     });
+  }
+
+  /** Starts again if a gap may have hidden the end of a question. @param {Gap} gap */
+  restartAfter({ reason }) {
+    if (reason === "dropped" || (reason === "unknown-cursor" && this.loader)) this.start();
+  }
+
+  /** Follows the new events. @param {string} cursor */
+  followLive(cursor) {
+    if (!this.isSplit) return this.followEvents(this.client, cursor);
+    this.followQuestions(cursor, (gap) => this.restartAfter(gap));
+    if (!state.until) this.followEvents(this.listClient, cursor, state.filter);
   }
 
   /** Replaces the connection for all events with one for questions and one for the list. Both resume from its cursor. */
@@ -275,19 +299,24 @@ class Follower {
     const { cursor } = this.client;
     this.isOverloaded = this.areEventsLate = true;
     showLink("connecting", "catching up");
+    this.followQuestions(cursor, (gap) => {
+      this.onGap(gap);
+      this.skipAhead();
+    });
+    this.followEvents(this.listClient, cursor);
+    state.view?.follow(cursor);
+  }
+
+  /** @param {string} cursor @param {(gap: Gap) => void} onGap */
+  followQuestions(cursor, onGap) {
     this.client.connect({
       cursor,
       // A command may be waiting for its acknowledgement.
       filter: { type: [...LIFECYCLE.type, ...ACK_TYPES] },
-      onEvent: (event, json) => this.applyLifecycle(parseEvent(json, event)),
-      onGap: (gap) => {
-        this.onGap(gap);
-        this.skipAhead();
-      },
+      onEvent: (event, json) => this.applyLive(parseEvent(json, event)),
+      onGap,
       onStatus: (status) => this.onStatus(status),
     });
-    this.followEvents(this.listClient, cursor);
-    state.view?.follow(cursor);
   }
 
   /** @param {RelayClient} client @param {string} cursor @param {Record<string, unknown>} [filter] */
@@ -301,7 +330,7 @@ class Follower {
         if (client.status.state === "live") this.arrivals++;
         this.applyMatch(event);
         this.recent.append(event);
-        if (isOnly) this.applyLifecycle(event);
+        if (isOnly) this.applyLive(event);
         if (isOnly) state.view?.add(event);
         redraw();
       },
@@ -316,9 +345,22 @@ class Follower {
     if (session) session.matchMs = Math.max(session.matchMs ?? -Infinity, event.ms);
   }
 
-  /** @param {AepEvent} event */
+  /** Applies a new event to the questions. @param {AepEvent} event */
+  applyLive(event) {
+    if (!LIFECYCLE.type.includes(event.type)) return;
+    if (event.type === "attention.requested") this.roster.invalidate();
+    if (!this.overtaking) return this.applyLifecycle(event);
+    // The replay brings the older ones of these too.
+    if (this.overtaking.push(event) > LOADED_EVENTS) this.overtaking.shift();
+    const session = this.applyEarly(event);
+    if (session) offerEarly(this, session.name, event.id);
+    redraw();
+  }
+
+  /** @param {AepEvent} event An event that matches `LIFECYCLE`. */
   applyLifecycle(event) {
-    if (!LIFECYCLE.type.includes(event.type) || this.loader?.defer(event)) return;
+    // A question that is already shown closes at once, even if its session is still being read.
+    if (this.loader?.defer(event) && !CLOSED_BY.has(event.type)) return;
     // This must not wait for a frame or a timer, because background tabs delay both.
     const questions = this.sessions.apply(event)?.questions;
     const isKnown = questions?.byId.has(event.id);
@@ -350,10 +392,16 @@ class Follower {
     return session;
   }
 
+  /** Applies an event ahead of the replay. Returns its session, unless the event is left to the replay. @param {AepEvent} event */
+  applyEarly(event) {
+    // A question in the terminal may continue an earlier one. Out of order, it would get a second card.
+    return event.type === "attention.requested" && excludesRelay(event) ? undefined : this.applyQuietly(event);
+  }
+
   announce() {
     if (!this.isCurrent) return;
     const waiting = this.sessions.waiting();
-    for (const question of waiting.flatMap(({ questions }) => questions.open)) {
+    for (const question of this.sessions.shownQuestions(waiting)) {
       if (question.isInferred) this.recheck(question);
       else this.hold(question);
     }
@@ -367,7 +415,8 @@ class Follower {
     question.checkedAt = Infinity;
     const page = await this.client.history(session, { filter: { type: "tool.*" }, capture: "none", limit: 100 }).catch(() => undefined);
     for (const event of page ? eventsOf(page) : []) this.sessions.byName.get(session)?.questions.moveOn(event);
-    question.wasOver = checkedAt === undefined && !!question.closed;
+    // A question whose run has ended during the search was not over before.
+    question.wasOver = checkedAt === undefined && question.closed === CLOSED_BY.get("attention.resolved");
     if (page) question.checkedAt = performance.now();
     else setTimeout(() => (question.checkedAt = undefined), RECHECK_MS);
     redraw();
@@ -403,8 +452,9 @@ class Follower {
   /** @param {LinkStatus} status */
   onStatus({ state: link, reason = "" }) {
     if (reason === "behind") return showLink("connecting", "catching up");
-    this.isCurrent = link === "live";
-    if (link === "replaying" && this.awaySince) {
+    this.isCurrent = link === "live" && !this.overtaking;
+    this.roster.onStatus();
+    if (this.roster.isConnected && this.awaySince) {
       this.note(`Reconnected after ${span(Date.now() - this.awaySince)}. Missed events appear above.`);
       this.awaySince = 0;
     }
@@ -424,7 +474,8 @@ class Follower {
 
   /** While the questions are up to date, shows whether the listed events are too. */
   showDelay() {
-    if (this.client.status.state !== "live") return;
+    if (this.client.status.state !== "live" || this.awaySince) return;
+    if (this.overtaking) return showLink("connecting", "loading");
     const { state: link, reason } = (state.view?.follower ?? this.listClient).status;
     if (link === "reconnecting" || reason === "behind") this.areEventsLate = true;
     else if (link === "live" || link === "closed") this.areEventsLate = false;

@@ -63,8 +63,16 @@ class Inbox {
   /** @param {Question} question */
   newCard(question) {
     const card = new QuestionCard(question, new Channel(this.roster, question.session));
-    if (!question.closed) this.causeOf(question).then((cause) => card.fill(cause)).then(redraw);
+    if (!question.closed) card.filling = this.causeOf(question).then((cause) => card.fill(cause)).then(redraw);
     return card;
+  }
+
+  /** Shows a question although the others are not up to date. Resolves when its card is complete. @param {Question} question */
+  async add(question) {
+    const card = this.open.get(question) ?? this.newCard(question);
+    this.open.set(question, card);
+    redraw();
+    await card.filling;
   }
 
   /** Gives a closed question its line, once. @param {Question} question */
@@ -74,13 +82,11 @@ class Inbox {
     this.closed = [this.open.get(question) ?? this.newCard(question), ...this.closed].slice(0, CLOSED_CARDS);
   }
 
-  /** Chooses the cards to show. Returns the number of open questions. */
+  /** Chooses the cards to show. Returns the questions that could have one. */
   select() {
     const { sessions, isCurrent } = this.follower;
     // During a replay, a question can look open although its answer follows.
-    const all = isCurrent
-      ? sessions.waiting().flatMap(({ questions }) => questions.open)
-      : [...this.open.keys()].filter(({ closed }) => !closed);
+    const all = isCurrent ? sessions.shownQuestions() : [...this.open.keys()].filter(({ closed }) => !closed);
     for (const question of this.open.keys()) if (question.closed && !question.wasOver) this.report(question);
     if (isCurrent) {
       // An expired question explains why the selected session's agent has stopped waiting.
@@ -101,7 +107,7 @@ class Inbox {
     ];
     const shown = all.sort(byRank(rank)).slice(0, OPEN_CARDS);
     this.open = new Map(shown.map((question) => [question, this.open.get(question) ?? this.newCard(question)]));
-    return all.length;
+    return all;
   }
 
   linkedQuestion() {
@@ -120,15 +126,16 @@ class Inbox {
   draw() {
     const before = [...this.open.values()];
     const focused = before.find(({ element }) => element.contains(document.activeElement));
-    const total = this.select();
+    const all = this.select();
+    const waiting = all.filter(({ session }) => !this.follower.sessions.byName.get(session)?.isSilent).length;
     const open = [...this.open.values()].filter((card) => card.isFilled);
     for (const card of [...open, ...this.closed]) card.update(this.follower.sessions.byName.get(card.question.session));
     const linked = [...open, ...this.closed].find(({ question }) => this.isLinked(question));
     const isArrival = !!linked && !this.linked?.isShown;
     if (isArrival && this.linked) Object.assign(this.linked, { isShown: true, outcome: linked.question.closed });
-    const notice = this.linkNotice() || (total > OPEN_CARDS ? `${count(total - OPEN_CARDS)} more will appear as these close.` : "");
+    const notice = this.linkNotice() || (all.length > OPEN_CARDS ? `${count(all.length - OPEN_CARDS)} more will appear as these close.` : "");
     setText($("missing"), notice);
-    setText($("waiting"), total ? `${count(total)} waiting` : "none waiting");
+    setText($("waiting"), waiting ? `${count(waiting)} waiting` : "none waiting");
     $("inbox").hidden = !open.length && !this.closed.length && !notice;
     $("tidy").hidden = !this.closed.length;
     arrange($("questions"), open.map(({ element }) => element));

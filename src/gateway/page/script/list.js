@@ -12,8 +12,7 @@ const ROWS_MAX = 5000;
 function eventRow(event, request) {
   const { severity, agent, type, session = "" } = event;
   // A tool's result does not repeat the command, so take it from the request.
-  const isHold = type === "control.attention.respond" && event.attributes.hold === true;
-  const summary = isHold ? "Someone is there to answer" : says(request ? { ...event, data: { ...event.data, tool: { name: says(request) } } } : event);
+  const summary = says(request ? { ...event, data: { ...event.data, tool: { name: says(request) } } } : event);
   const texts = [cell("agent", agent), cell("type", type), cell("says", summary), cell("of", session)];
   const row = el("details", { className: severity }, el("summary", {}, clock(event.ms, event.time), severitySign(severity), ...texts));
   row.ontoggle = () => {
@@ -79,7 +78,8 @@ class EventList {
     // The relay filters the events of all sessions. A selected session is loaded whole, for its timeline.
     const isShown = (/** @type {Entry} */ { event }) =>
       event ? (!filter || !store.isSession || matchesFilter(filter, event)) && this.search.finds(event) : !this.search.words.length;
-    const entries = store.sorted().filter(isShown);
+    const listable = store.sorted().filter(({ event }) => !store.concernsHold(event));
+    const entries = listable.filter(isShown);
     const render = (/** @type {Entry} */ { event, note }) =>
       event ? eventRow(event, store.requestOf(event)) : noteRow(/** @type {Note} */ (note));
     this.rows = new Map(entries.slice(-this.limit).reverse().map((entry) => [entry, this.rows.get(entry) ?? render(entry)]));
@@ -90,7 +90,7 @@ class EventList {
     this.isOutdated = false;
     this.hasMore = entries.length > this.limit;
     const matching = entries.filter(({ event }) => event).length;
-    const loaded = store.keys.size;
+    const loaded = listable.filter(({ event }) => event).length;
     setText($("loaded"), matching === loaded ? `${count(loaded)} loaded` : `${count(matching)} of ${count(loaded)} loaded match`);
   }
 }

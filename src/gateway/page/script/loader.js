@@ -2,7 +2,7 @@
 // Reads the names, runs and questions of sessions one session at a time. The page does this if the relay keeps its
 // history on disk or in a cluster, where a replay of all sessions could take minutes.
 /* global QUESTIONS, SESSIONS, eventsOf, redraw */
-/* exported SessionLoader */
+/* exported LOADED_EVENTS, SessionLoader */
 
 /** Maximum requests in flight. An urgent session need not wait for the others. */
 const LOADS = { usual: 2, urgent: 5 };

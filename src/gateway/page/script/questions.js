@@ -1,6 +1,6 @@
 // @ts-check
 // Tracks which questions (`attention.requested`) of a session still wait for an answer.
-/* global asText, comparePositions, itemsOf, mainArgument, member, relayNow, says */
+/* global asText, comparePositions, firstLine, itemsOf, mainArgument, member, parseTime, relayNow, says */
 /* exported Questions */
 
 /** Maximum number of questions remembered per session. Closed ones are forgotten first, then the oldest. */
@@ -51,8 +51,12 @@ const CLOSED_BY = new Map([
  * @property {boolean} [isExpired] Whether it closed without an event that says what became of it.
  */
 
-/** Returns a question's deadline in milliseconds, or `NaN` if it has none. @param {AepEvent} request */
-const deadlineOf = (request) => Date.parse(asText(request.data.expires_at)?.toUpperCase() ?? "");
+/** Returns a question's deadline in milliseconds, or `NaN`. One without a zone is local. @param {AepEvent} request */
+function deadlineOf(request) {
+  const text = asText(request.data.expires_at) ?? "";
+  // `Date` reads further notations, such as RFC 2822, but it would take a plain number for a year.
+  return parseTime(text, "") || (Number.isNaN(Number(text)) ? Date.parse(text) : NaN);
+}
 
 /**
  * Returns why a question has expired, or "". An agent that was killed cannot report that itself.
@@ -106,7 +110,7 @@ dismissals.load();
 
 /** The questions of one session. Applying an event a second time changes nothing. */
 class Questions {
-  /** @type {Map<string, Question>} */
+  /** Oldest first. @type {Map<string, Question>} */
   byId = new Map();
   /** The questions that wait for an answer, oldest first. @type {Question[]} */
   open = [];
@@ -134,13 +138,16 @@ class Questions {
   /** @param {Question} question */
   add(question) {
     // Claude Code announces the prompt that follows a timeout. That is the same question, and an event will close it.
-    const last = [...this.byId.values()].at(-1);
+    const all = [...this.byId.values()];
+    const last = all.findLast((other) => comparePositions(other, question) <= 0);
     if (last?.isInferred && question.isInTerminal && !question.event?.subject && last.seq === (question.seq ?? 0) - 1) {
       this.byId.delete(last.id);
       question = Object.assign(last, { id: question.id, isInferred: false });
     }
     if (dismissals.keys.includes(dismissals.keyOf(question))) question.closed = DISMISSED;
     this.byId.set(question.id, question);
+    // The page reads the questions that can be answered before the older ones.
+    if (last !== all.at(-1)) this.byId = new Map([...this.byId].sort(([, a], [, b]) => comparePositions(a, b)));
   }
 
   /** Closes the questions that an event ends. @param {AepEvent} event @param {string} closed */
@@ -153,7 +160,7 @@ class Questions {
         if ((question.id !== subject && question.id !== cause) || (question.closed && !question.isExpired)) continue;
         // Report the option that the agent applied: another user may have answered first.
         const applied = itemsOf(request?.data.options).find(({ id }) => id === member(data, "answer.option"));
-        question.closed = applied ? `Answered: ${applied.label.slice(0, 100)}.` : closed;
+        question.closed = applied ? `Answered: ${firstLine(applied.label).slice(0, 100)}.` : closed;
         Object.assign(question, { event: undefined, isExpired: false, isDenied: isDenial(event) });
         const isHandedOver = excludesRelay(event) || (type === "attention.timeout" && TERMINAL_AGENTS.includes(event.agent));
         if (request && isHandedOver && type !== "attention.answered") this.handOver(question, request, event);

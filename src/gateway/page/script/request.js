@@ -1,8 +1,10 @@
 // @ts-check
 // Renders the text of a request line by line, and colours the changes in it. Colour never hides or removes any text.
 /* global el, revealed */
-/* exported renderText */
+/* exported MASK, highlighted, renderText */
 
+/** The text that a publisher puts in place of a secret, such as `[REDACTED:secret]`. */
+const MASK = /(\[REDACTED(?::[\w.-]+)?\])/;
 /** The tools whose request names the text to replace as `old_string`, and its replacement as `new_string`. */
 const EDIT_TOOLS = /^(edit|replace)$/i;
 /** A longer series of blank lines is marked, because it could push the rest of a request out of sight. */
@@ -38,6 +40,13 @@ function editClasses(lines) {
   });
 }
 
+/** Renders all of a text, with its masks and invisible characters highlighted. @param {string} text */
+function highlighted(text) {
+  const fragment = new DocumentFragment();
+  text.split(MASK).forEach((part, index) => fragment.append(index % 2 ? el("mark", { className: "mask" }, part) : revealed(part)));
+  return fragment;
+}
+
 /**
  * Renders all of a text. Each line is a block, so that a line that wraps can be told from the next line.
  * @param {string} text
@@ -52,7 +61,7 @@ function renderText(text, name = "") {
   let blanks = 0;
   lines.forEach((line, index) => {
     const row = el("span", { className: whole || classes[index] });
-    line.split("\t").forEach((part, at) => row.append(at ? "\t" : "", revealed(part)));
+    line.split("\t").forEach((part, at) => row.append(at ? "\t" : "", highlighted(part)));
     blanks = line.trim() ? 0 : blanks + 1;
     if (index < lines.length - 1) row.append(blanks > BLANK_LINES ? revealed("\n") : "\n");
     block.append(row);

@@ -9,6 +9,9 @@ const SESSIONS = 10_000;
 /** Sessions added to the list by each press of "Show more". */
 const SESSION_ROWS = 500;
 
+/** Milliseconds without an event after which a session's agent is presumed to have stopped. */
+const SILENT_MS = 12 * 3_600_000;
+
 /** The activities that come first in the list. All other sessions follow, the most recently active first. */
 const LIST_ORDER = ["waiting", "working"];
 
@@ -42,9 +45,10 @@ class Session {
   row;
   rowText = "";
 
-  /** @param {string} name */
-  constructor(name) {
+  /** @param {string} name @param {Roster} roster */
+  constructor(name, roster) {
     this.name = name;
+    this.roster = roster;
   }
 
   /** @param {AepEvent} event */
@@ -79,9 +83,19 @@ class Session {
     return this.givenName || (this.shortName === this.name ? this.name : `${this.agent} ${this.shortName}`);
   }
 
-  /** "waiting", "working", "idle", "failed" or "ended". */
+  /** Whether nothing suggests that the agent still runs: no recent event, no connection, and no deadline to come. */
+  get isSilent() {
+    const hasDeadline = this.questions.open.some(({ deadline }) => deadline > relayNow());
+    return relayNow() - this.lastMs > SILENT_MS && this.roster.lacks(this.name) && !hasDeadline;
+  }
+
+  get isWaiting() {
+    return this.questions.open.length > 0 && !this.isSilent;
+  }
+
+  /** "waiting", "silent", "working", "idle", "failed" or "ended". */
   get activity() {
-    if (this.questions.open.length) return "waiting";
+    if (this.questions.open.length) return this.isSilent ? "silent" : "waiting";
     const activity = this.work.state;
     return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
   }
@@ -89,7 +103,7 @@ class Session {
   /** The activity as the page shows it. */
   get status() {
     const { open } = this.questions;
-    if (!open.length) return this.activity;
+    if (!this.isWaiting) return this.activity;
     return open.every(({ isInTerminal }) => isInTerminal) ? "Waiting in the terminal" : `${count(open.length, "question")} waiting`;
   }
 
@@ -128,10 +142,20 @@ class SessionList {
   search = new Search();
   rows = SESSION_ROWS;
 
+  /** @param {Roster} roster */
+  constructor(roster) {
+    this.roster = roster;
+  }
+
+  /** Whether any session has an open question. The roster then shows whether it can be answered. */
+  get hasQuestions() {
+    return [...this.byName.values()].some(({ questions }) => questions.open.length);
+  }
+
   /** Applies an event to its session, and returns the session. @param {AepEvent} event */
   apply(event) {
     if (event.session === undefined) return undefined;
-    const session = this.byName.get(event.session) ?? new Session(event.session);
+    const session = this.byName.get(event.session) ?? new Session(event.session, this.roster);
     this.byName.delete(session.name);
     if (this.byName.size >= SESSIONS) this.forgetOne();
     this.byName.set(session.name, session);
@@ -140,7 +164,7 @@ class SessionList {
   }
 
   forgetOne() {
-    for (const { name, questions } of this.byName.values()) if (!questions.open.length) return void this.byName.delete(name);
+    for (const { name, isWaiting } of this.byName.values()) if (!isWaiting) return void this.byName.delete(name);
     const [oldest] = this.byName.keys();
     this.byName.delete(oldest);
   }
@@ -150,9 +174,15 @@ class SessionList {
     const waiting = [];
     for (const session of this.byName.values()) {
       if (session.questions.open.length) session.questions.expire(session.epoch);
-      if (session.questions.open.length) waiting.push(session);
+      if (session.isWaiting) waiting.push(session);
     }
     return waiting;
+  }
+
+  /** Returns the open questions of the waiting sessions, and those of the selected session even if it is silent. */
+  shownQuestions(waiting = this.waiting()) {
+    const selected = state.view && this.byName.get(state.view.name);
+    return [...new Set([...waiting, selected])].flatMap((session) => session?.questions.open ?? []);
   }
 
   /** Returns a short name for a session. @param {string} name */
@@ -168,7 +198,7 @@ class SessionList {
   /** Draws the list, and returns the sessions in it. @param {boolean} hasOlder Whether the relay has more. */
   draw(hasOlder) {
     const listed = [...this.byName.values()]
-      .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.questions.open.length)
+      .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.isWaiting)
       .filter((session) => this.search.findsText(`${session.description}\n${session.status}`))
       .map((session) => {
         if (state.until) return { session, rank: 0, ms: session.matchMs ?? 0 };

@@ -1,6 +1,6 @@
 // @ts-check
 // The loaded events of one session, or the recent events of all sessions, with the page's own notes between them.
-/* global asText, comparePositions, member, relayNow */
+/* global ACK_TYPES, RESPOND, asText, comparePositions, member, relayNow */
 /* exported EventStore */
 
 /** Maximum characters of JSON in one store. */
@@ -24,6 +24,12 @@ function callOf({ session, data }) {
   return id && JSON.stringify([session, id]);
 }
 
+/** Identifies a hold. One that carries an answer does not count, since some agents would apply that. @param {AepEvent} event */
+function holdOf({ type, session, id, attributes, data }) {
+  const isHold = type === RESPOND && attributes.hold === true && JSON.stringify(data.answer ?? {}) === "{}";
+  return isHold ? JSON.stringify([session, id]) : undefined;
+}
+
 class EventStore {
   /** Oldest first. @type {Entry[]} */
   entries = [];
@@ -31,6 +37,8 @@ class EventStore {
   keys = new Set();
   /** The `tool.requested` events by `callOf`. @type {Map<string | undefined, AepEvent>} */
   requests = new Map();
+  /** The holds by `holdOf`. @type {Set<string | undefined>} */
+  holds = new Set();
   chars = 0;
   /** The number of live events and notes added so far. */
   appended = 0;
@@ -82,12 +90,19 @@ class EventStore {
     return event.type === "tool.requested" ? undefined : this.requests.get(callOf(event));
   }
 
+  /** Returns whether an event is a hold, or the acknowledgement of a loaded one. @param {AepEvent | undefined} event */
+  concernsHold(event) {
+    if (!event || !this.holds.size) return false;
+    return this.holds.has(ACK_TYPES.includes(event.type) ? JSON.stringify([event.session, event.cause]) : holdOf(event));
+  }
+
   /** @param {AepEvent} event */
   admit(event) {
     const key = keyOf(event);
     if (this.keys.has(key)) return false;
     this.keys.add(key);
     if (event.type === "tool.requested" && callOf(event)) this.requests.set(callOf(event), event);
+    if (holdOf(event)) this.holds.add(holdOf(event));
     this.chars += event.json.length;
     return true;
   }
@@ -97,13 +112,14 @@ class EventStore {
     const last = this.entries.at(-1)?.position ?? { epoch: 0 };
     if (position && comparePositions(position, last) < 0) this.isSorted = false;
     this.entries.push({ ...entry, position: position ?? last });
-    this.appended++;
+    if (!this.concernsHold(entry.event)) this.appended++;
     // Trimming takes time in proportion to the size, so it removes a tenth at once.
     while (this.entries.length > 1.1 * this.capacity || (this.chars > 1.1 * STORE_CHARS && this.entries.length > 1)) {
       for (const { event } of this.sorted().splice(0, Math.ceil(this.entries.length / 11))) {
         if (!event) continue;
         this.keys.delete(keyOf(event));
         if (event.type === "tool.requested") this.requests.delete(callOf(event));
+        this.holds.delete(holdOf(event));
         this.chars -= event.json.length;
       }
       this.isTrimmed = true;

@@ -69,8 +69,8 @@ function callAskedAbout({ cause, run, subject, data }, open) {
   return quoted.length === 1 ? quoted[0] : undefined;
 }
 
-/** Pairs the events that begin and end something. @param {AepEvent[]} events Oldest first. @param {number} epoch */
-function spansOf(events, epoch) {
+/** Pairs the events that begin and end something. @param {AepEvent[]} events Oldest first. @param {number} epoch @param {boolean} isSilent */
+function spansOf(events, epoch, isSilent) {
   /** @type {Span[]} */
   const spans = [];
   /** @type {Span[]} */
@@ -111,7 +111,7 @@ function spansOf(events, epoch) {
     else if (kind !== "attention") spans.push({ kind, key, first: event, start: ms - (durationOf(event) ?? 0), ...ending });
     const refused = ended && isDenial(event) && callAskedAbout(ended.first, open);
     if (refused) refused.deniedAt = ms;
-    // A subagent's own run has no end of its own.
+    // Older hooks do not end a subagent's own run.
     const delegated = kind === "delegation.subagent" && open.find((one) => one.isDelegated && one.key === run);
     if (delegated) Object.assign(delegated, ending);
     // A subagent can outlive the run that started it.
@@ -121,7 +121,7 @@ function spansOf(events, epoch) {
   // Most agents report no end for a call that was denied.
   for (const one of spans) if (one.deniedAt !== undefined && !one.last) Object.assign(one, { end: one.deniedAt, state: "denied" });
   open = open.filter((one) => one.state === "open");
-  abandon(({ kind, first }) => first.epoch < epoch || (kind === "attention" && !!expiryOf(first, epoch)));
+  abandon(({ kind, first }) => isSilent || first.epoch < epoch || (kind === "attention" && !!expiryOf(first, epoch)));
   // Some agents never end a run. A run is over if nothing in it is open and a later run has begun since.
   const latestStart = spans.findLast(({ kind, isDelegated }) => kind === "run" && !isDelegated)?.start ?? 0;
   const busy = new Set(open.filter(({ kind }) => kind !== "run").map(({ first }) => first.run));
@@ -151,9 +151,9 @@ class Timeline {
   /** The scroll position after the last drawing, if that showed the end of the list. */
   endScroll = NaN;
 
-  /** @param {AepEvent[]} events @param {number} epoch */
-  update(events, epoch) {
-    this.spans = spansOf(events, epoch);
+  /** @param {AepEvent[]} events @param {number} epoch @param {boolean} isSilent Whether no further end is expected. */
+  update(events, epoch, isSilent) {
+    this.spans = spansOf(events, epoch, isSilent);
   }
 
   /** @param {Search} search @param {number} limit Maximum rows. @param {string} emptyText */

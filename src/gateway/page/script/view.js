@@ -137,7 +137,8 @@ class SessionView {
   /** @param {Session | undefined} session @param {EventList} list */
   draw(session, { search, limit }) {
     const events = this.store.sorted().flatMap(({ event }) => event ?? []);
-    this.timeline.update(events, state.until ? (events.at(-1)?.epoch ?? 0) : (session?.epoch ?? 0));
+    if (state.until) this.timeline.update(events, events.at(-1)?.epoch ?? 0, false);
+    else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
     const { spans } = this.timeline;
     // A view of the past does not know which run is in progress.

@@ -1,0 +1,49 @@
+// @ts-check
+// Renders a question's prompt: first any warning, then the text, with the shell command in a block of its own.
+/* global MASK, asCount, el, highlighted, renderText */
+/* exported renderPrompt */
+
+const MASK_WARNING = "Part of this request is masked, so you cannot see all of it.";
+
+/**
+ * Divides a prompt into the text before its command, the command, and the text after it. Returns `undefined` if the
+ * request has no valid `command_range`.
+ * @param {string} prompt @param {AepEvent} request
+ */
+function divide(prompt, { data, attributes: { capture } }) {
+  const range = data.command_range;
+  // A relay that lowers a question's capture level replaces the prompt, but keeps the range.
+  if (!Array.isArray(range) || range.length !== 2 || (capture !== "redacted" && capture !== "full")) return undefined;
+  const [start, end] = range.map(asCount);
+  const codePoints = [...prompt];
+  if (start === undefined || end === undefined || start >= end || end > codePoints.length) return undefined;
+  return [codePoints.slice(0, start), codePoints.slice(start, end), codePoints.slice(end)].map((part) => part.join(""));
+}
+
+/**
+ * Renders the publisher's warning. Adds the page's own if nothing else points out a mask.
+ * @param {string} warning @param {string} content @returns {HTMLElement[]}
+ */
+function renderWarnings(warning, content) {
+  const texts = [warning, MASK.test(content) && !/mask/.test(warning) ? MASK_WARNING : ""];
+  return texts.filter(Boolean).map((text) => el("p", { className: "masked", role: "note" }, highlighted(text)));
+}
+
+/**
+ * Renders all of a prompt.
+ * @param {string} prompt @param {AepEvent} request
+ * @param {string} content Everything that the card shows.
+ * @returns {HTMLElement[]}
+ */
+function renderPrompt(prompt, request, content) {
+  const [before, command, after] = divide(prompt, request) ?? ["", "", prompt];
+  // A line of the command is never a warning.
+  const warning = /\n(Warning: [^\n]*)$/.exec(after)?.[1] ?? "";
+  const rest = warning ? after.slice(0, -warning.length - 1) : after;
+  const warnings = renderWarnings(warning, content);
+  if (!prompt) return [...warnings, el("p", { className: "dim" }, "The agent sent no prompt.")];
+  if (!command) return [...warnings, renderText(rest, request.subject)];
+  const block = (/** @type {string} */ text, /** @type {string} */ kind) =>
+    text ? [Object.assign(renderText(text, request.subject), { className: `lines ${kind}` })] : [];
+  return [...warnings, ...block(before.replace(/ — $/, ""), "aside"), ...block(command, "command"), ...block(rest.replace(/^[ \n]/, ""), "aside")];
+}
