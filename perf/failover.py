@@ -7,7 +7,7 @@ durable commit. It uses one prepared statement, which builds the rows on the
 server. The two alternate, each time in a new schema.
 
 Pauses: two relays with default settings run behind the HAProxy recipe of
-docs/failover.md. A client posts a tracked event every 10 ms while the active
+docs/guide/proxies.md. A client posts a tracked event every 10 ms while the active
 relay gets a signal. The pause is the longest time between two 202 responses.
 
 Needs psql, pgbench and haproxy, and the right to create schemas in the database.
@@ -31,7 +31,7 @@ from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-MANUAL = Path(__file__).resolve().parent.parent / "docs/failover.md"
+MANUAL = Path(__file__).resolve().parent.parent / "docs/guide/proxies.md"
 BATCH = 50
 THROUGHPUT_RATIO_MIN = 0.5
 PAUSE_MAX_S = {signal.SIGTERM: 3.0, signal.SIGKILL: 15.0}

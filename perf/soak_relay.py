@@ -71,11 +71,11 @@ class Deployment:
             session-max-open = 2000
             session-bytes = {self.memory // 32}
             session-dedup-bytes = "1MiB"
-            subscription-expiry = 30
+            subscription-expiry = "30s"
             devices = true
             device-frame-bytes = "256KiB"
             device-waiting-bytes = {self.memory // 32}
-            device-resume-time = 60
+            device-resume-time = "60s"
             device-sweep-interval = 30
 
             [auth.jwt]
