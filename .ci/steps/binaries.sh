@@ -77,7 +77,7 @@ packaging() {
     .ci/check-release target/ci/dist
 }
 
-# Checks that plain `cargo deb` packs the glibc binaries. It uses those of the test build, and the files that `packaging`
+# Checks that plain `cargo deb` packs the glibc binary. It uses that of the test build, and the files that `packaging`
 # generated, except the licences.
 glibc_package() {
     local package=target/ci/glibc.deb root=target/ci/glibc
@@ -86,5 +86,5 @@ glibc_package() {
     lintian --allow-root --fail-on error,warning --suppress-tags initial-upload-closes-no-bugs "$package"
     dpkg-deb --extract "$package" "$root"
     "$root/usr/bin/aep-relay" --version
-    "$root/usr/bin/aep-load" --version
+    [ ! -e "$root/usr/bin/aep-load" ] || die "the package has aep-load, which its documented recipe does not build"
 }

@@ -14,6 +14,7 @@ agents_node=nodejs=22.22.3
 qwen_code_version=0.24.4
 gemini_cli_version=0.72.0
 eventsource_version=4.1.1
+vite_version=8.4.6
 conda_packages=(firefox=157.0 geckodriver=0.37.1 caddy=2.11.2 traefik=3.7.1 oauth2-proxy=7.15.1 ntfy=2.21.0
     actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0)
 cargo_deb_version=3.8.0
@@ -95,6 +96,8 @@ axe() {
     npm install --prefix target/ci/oidc --silent --no-audit --no-fund "oidc-provider@$oidc_provider_version" \
         "@types/oidc-provider@$oidc_provider_types_version" "@types/node@$node_types_version"
     npm install --prefix target/ci/eventsource --silent --no-audit --no-fund "eventsource@$eventsource_version"
+    # The bundler for the tests of the browser client's npm package.
+    npm install --prefix target/ci/vite --silent --no-audit --no-fund "vite@$vite_version"
 }
 
 # Installs the Codex CLI. Only its test runs it, in a network namespace that has nothing but loopback.

@@ -1,4 +1,4 @@
-# Tests every change. A tag such as v1.2.3 also makes a draft release: see docs/releasing.md.
+# Tests every change. A tag such as v1.2.3 also makes a draft release: see docs/contributing/releasing.md.
 name: CI
 
 on:
@@ -66,6 +66,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 20
       - name: Check that the tag matches the version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the tools

@@ -1,4 +1,5 @@
-//! The provider recipes in `docs/security.md`, on tokens and key sets with the members that each provider documents.
+//! The provider recipes in `docs/guide/security.md`, on tokens and key sets with the members that each provider
+//! documents.
 //!
 //! No provider is contacted: each recipe gets a `jwks-url` on loopback, which turns discovery off.
 
@@ -158,7 +159,7 @@ fn recipes(key: &RsaKey) -> [Recipe; 8] {
 
 /// Returns the first TOML block under a heading.
 fn documented(heading: &str) -> &'static str {
-    let (_, section) = include_str!("../../docs/security.md").split_once(&format!("\n### {heading}\n")).unwrap();
+    let (_, section) = include_str!("../../docs/guide/security.md").split_once(&format!("\n### {heading}\n")).unwrap();
     section.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0
 }
 

@@ -1,4 +1,4 @@
-//! Mistakes in `[auth]`, the `token` commands, and the recipes in `docs/security.md`.
+//! Mistakes in `[auth]`, the `token` commands, and the recipes in `docs/guide/security.md`.
 
 use std::process::Command;
 
@@ -116,7 +116,8 @@ fn a_signed_token_passes_inspection_and_works() {
 
 #[test]
 fn the_documented_recipes_work_together() {
-    let blocks = include_str!("../../docs/security.md").split("```").filter_map(|block| block.strip_prefix("toml\n"));
+    let blocks =
+        include_str!("../../docs/guide/security.md").split("```").filter_map(|block| block.strip_prefix("toml\n"));
     let config: String = blocks.filter(|block| block.starts_with("[[auth.token]]")).collect();
     let (files, names) = (Files::new(), ["coder", "dashboard", "approver"]);
     for name in names.into_iter().chain(["payments"]) {

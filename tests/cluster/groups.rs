@@ -9,6 +9,7 @@ use ring::hmac;
 use serde_json::json;
 
 use crate::nats::{Nats, Site};
+use crate::operation::first_block;
 use crate::support::program::find_or_skip;
 use crate::support::routing::{expect_refused, expect_routed, roster};
 use crate::support::{Http, KEY, Relay, Sse, Ws, event, request};
@@ -21,8 +22,9 @@ const JWT_SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// Returns the recipe's code block in `language`.
 fn recipe(language: &str) -> &'static str {
-    let section = include_str!("../../docs/cluster.md").split_once("## One cluster per group of teams").unwrap().1;
-    section.split_once(&format!("```{language}\n")).unwrap().1.split_once("```").unwrap().0
+    let section =
+        include_str!("../../docs/guide/cluster.md").split_once("## One cluster per group of teams").unwrap().1;
+    first_block(section, language)
 }
 
 fn agents_token(group: &str) -> String {

@@ -66,13 +66,19 @@ fn max_payload_lowered_under_a_running_relay_fails_only_the_oversized_request() 
 #[test]
 fn max_msg_size_lowered_under_running_relays_splits_batches_and_confirms_no_lost_event() {
     let Some(nats) = Nats::start() else { return };
-    let (batching, emitting, reading) = (nats.relay(), nats.relay(), nats.relay());
+    let link = Link::to(nats.address());
+    let emitting = relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "60"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
+    let (batching, reading) = (nats.relay(), nats.relay());
     let mut agent = Ws::hello(&emitting, "emitter", "e");
-    edit_stream(&nats, "max_msg_size", 20_000);
-    let sent = events("s", 0..1000);
-    batching.publish(&sent);
+    // A relay polls the stream's limits, so it must accept the event before the limit is lowered.
+    link.hold(true, false);
     agent.text(&large_events("big", 0..1, 30_000)[0]);
     agent.text(r#"{"type":"ping"}"#);
+    wait_until("the event is queued", || emitting.metric("cluster_queue_bytes", "") > 30_000);
+    edit_stream(&nats, "max_msg_size", 20_000);
+    link.release();
+    let sent = events("s", 0..1000);
+    batching.publish(&sent);
     assert_eq!(agent.json()["type"], "closing");
     let mut agent = Ws::hello(&emitting, "emitter", "e");
     agent.text(&large_events("big", 0..1, 30_000)[0]);
@@ -207,7 +213,7 @@ fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
     sent.iter().chain([&cancel]).for_each(|event| agent.text(event));
     agent.expect(&[cancel]);
     agent.sync();
-    let manual = include_str!("../../docs/cluster.md");
+    let manual = include_str!("../../docs/guide/cluster.md");
     let script = format!("curl {}", manual.split_once("```sh\ncurl ").unwrap().1.split_once("```").unwrap().0)
         .replace("old-relay:8787", &old.address().to_string())
         .replace("relay1:8787", &new.address().to_string())

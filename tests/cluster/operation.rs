@@ -12,9 +12,14 @@ use crate::support::{Http, Relay, Sse, request, wait_until};
 use crate::tool::{self, Program};
 use crate::{admin, events, replay};
 
-/// Returns the first code block in `language` from the manual.
+/// Returns the first code block in `language` from the manual's page on clusters.
 pub fn documented(language: &str) -> &'static str {
-    let rest = include_str!("../../docs/cluster.md").split_once(&format!("```{language}\n")).unwrap().1;
+    first_block(include_str!("../../docs/guide/cluster.md"), language)
+}
+
+/// Returns the first code block in `language` from a part of the manual.
+pub fn first_block(text: &'static str, language: &str) -> &'static str {
+    let rest = text.split_once(&format!("```{language}\n")).unwrap().1;
     rest.split_once("```").unwrap().0
 }
 
@@ -126,7 +131,8 @@ fn only_a_clustered_relay_runs_the_cluster_thread() {
 /// Starts nginx with the manual's configuration, and returns its address.
 fn documented_nginx(nginx: &Path, site: &Site, relays: &[Relay; 3]) -> (Program, SocketAddr) {
     let upstreams = (1..).zip(relays).map(|(index, relay)| (format!("relay{index}"), relay));
-    crate::nginx::start(nginx, site, documented("nginx"), upstreams)
+    let (_, section) = include_str!("../../docs/guide/proxies.md").split_once("## Balance a cluster").unwrap();
+    crate::nginx::start(nginx, site, first_block(section, "nginx"), upstreams)
 }
 
 #[test]

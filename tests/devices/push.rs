@@ -8,9 +8,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
 use crate::gorush::{Behaviour, NO_RESPONSE, PushServer, apns_payload_bytes};
-use crate::server::{Account, Route, Server, expect_quiet, register};
+use crate::server::{Account, Route, Server, expect_quiet, new_id, register};
 use crate::support::postgres::Certificates;
-use crate::support::wait_until;
+use crate::support::{Http, request, wait_until};
 
 fn with_pushes(url: &str) -> Server {
     Server::start(|options| {
@@ -69,6 +69,47 @@ fn an_alert_of_the_agent_is_pushed_and_that_of_a_phone_is_only_broadcast() {
     assert_eq!(phone.told("agent-notification-requested")["title"], format!("{title}é"), "broadcast as written");
     let push = pushes.next();
     assert_eq!((&push["title"], &push["message"]), (&json!(title), &json!(body)), "cut between characters");
+}
+
+/// Returns a JSON string with each UTF-16 code unit escaped.
+fn escaped(units: &[u16]) -> String {
+    format!("\"{}\"", units.iter().map(|unit| format!("\\u{unit:04x}")).collect::<String>())
+}
+
+#[test]
+fn an_alert_that_is_cut_at_any_utf16_offset_is_pushed() {
+    let pushes = PushServer::start(&[]);
+    let server = with_pushes(&pushes.url);
+    let ann = server.account("ann");
+    let mut desktop = ann.desktop();
+    reachable(&ann, "android", "google");
+    let units: Vec<u16> = "😀\n👍🏽é".encode_utf16().collect();
+    for cut in 1..units.len() {
+        // The body also has an emoji directly after a cut.
+        let (title, body) = (&units[..cut], &[&units[cut..], &units[..cut], &units[..2]].concat());
+        let payload = format!(r#"{{"sessionId":"s","title":{},"body":{}}}"#, escaped(title), escaped(body));
+        desktop.text(format!(r#"{{"type":"event","eventType":"agent-notification-requested","payload":{payload}}}"#));
+        let push = pushes.next();
+        assert_eq!(push["title"], String::from_utf16_lossy(title));
+        assert_eq!(push["message"], String::from_utf16_lossy(body));
+    }
+}
+
+#[test]
+fn half_an_emoji_is_replaced_in_a_device_name_and_named_as_the_error_in_an_identifier() {
+    let server = Server::start(|_| {});
+    let ann = server.account("ann");
+    let body = format!(r#"{{"id":"{}","type":"mobile","name":"Ann \ud83d"}}"#, new_id());
+    let fields = [("Authorization", &*format!("Bearer {}", ann.secret)), ("Content-Type", "application/json")];
+    let added = Http::exchange(&server, request("POST", "/api/devices", &fields, body.as_bytes())).1;
+    assert_eq!((added.status, &ann.devices()[0]["name"]), (201, &json!("Ann \u{fffd}")));
+
+    let desktop = ann.desktop();
+    let mut phone = ann.phone(&desktop.id);
+    let payload = r#"{"appSessionId":"s\ud83d","active":true}"#;
+    phone.text(format!(r#"{{"type":"event","eventType":"chat:timeline-interest","payload":{payload}}}"#));
+    let error = phone.json().to_string();
+    assert!(error.contains("appSessionId") && error.contains("lone surrogate"), "{error}");
 }
 
 #[test]

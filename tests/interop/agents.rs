@@ -6,8 +6,9 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::Duration;
 
@@ -21,10 +22,18 @@ use crate::support::*;
 
 /// How long an agent may take to start on a busy machine.
 const START_TIME: Duration = Duration::from_secs(120);
+const HELD: &[&str] = &["--wait=5m", "--wait-unattended=5s"];
+/// A busy machine can take longer than the default of `--wait-unattended` to hold a question.
+pub const AWAY: &[&str] = &["--capture=redacted", "--wait-while-away", "--wait-unattended=1m"];
 
 #[test]
 fn the_real_qwen_code_runs_a_command_only_if_it_is_allowed() {
     run_isolated("agents::qwen_code_inside_the_network_namespace");
+}
+
+#[test]
+fn the_real_qwen_code_waits_while_its_user_is_away_except_for_its_plan() {
+    run_isolated("agents::absence_from_qwen_code_inside_the_network_namespace");
 }
 
 #[test]
@@ -34,7 +43,7 @@ fn the_real_gemini_cli_shows_its_question_as_waiting_in_the_terminal() {
 
 fn run_isolated(name: &str) {
     if std::env::var_os("AEP_AGENTS").is_none() {
-        return skip("Qwen Code and Gemini CLI", "set AEP_AGENTS; see docs/contributing.md");
+        return skip("Qwen Code and Gemini CLI", "set AEP_AGENTS; see docs/contributing/development.md");
     }
     namespace::run(name);
 }
@@ -43,43 +52,15 @@ fn run_isolated(name: &str) {
 #[ignore = "a test above starts it in a network namespace"]
 fn qwen_code_inside_the_network_namespace() {
     const FILES: [&str; 3] = ["allowed.txt", "denied.txt", "unattended.txt"];
-    let model = start_model(|request| {
-        let results = request["messages"].as_array().into_iter().flatten().filter(|message| message["role"] == "tool");
-        let (delta, finish) = match FILES.get(results.count()).filter(|_| request["stream"] == true) {
-            Some(file) => {
-                let arguments = json!({"command": format!("touch {file}"), "is_background": false}).to_string();
-                let function = json!({"name": "run_shell_command", "arguments": arguments});
-                (
-                    json!({"tool_calls": [{"index": 0, "id": file, "type": "function", "function": function}]}),
-                    "tool_calls",
-                )
-            }
-            None => (json!({"content": "done"}), "stop"),
-        };
-        let chunk = |choice: Value| json!({"id": "c", "object": "chat.completion.chunk", "choices": [choice]});
-        let last = chunk(json!({"index": 0, "delta": {}, "finish_reason": finish}));
-        format!("data: {}\n\ndata: {last}\n\ndata: [DONE]\n\n", chunk(json!({"index": 0, "delta": delta})))
-    });
-    let settings = json!({
-        "security": {"auth": {"selectedType": "openai"}},
-        "privacy": {"usageStatisticsEnabled": false},
-        "telemetry": {"enabled": false},
-        "general": {"enableAutoUpdate": false},
-        "tools": {"approvalMode": "default"},
-    });
-    let line = format!("OPENAI_API_KEY=x OPENAI_BASE_URL=http://{model}/v1 OPENAI_MODEL=mock-model qwen -i go");
-    let mut agent = TerminalAgent::start("qwen-code", ".qwen", &settings, &line);
+    let (mut agent, model) = start_qwen_code("default", HELD);
+    FILES.iter().for_each(|file| model.reply(qwen_command(&format!("touch {file}"))));
+    model.reply(qwen_reply(&json!({"content": "done"}), "stop"));
 
     for (file, option) in [(FILES[0], "allow"), (FILES[1], "deny")] {
-        let question = agent.next("attention.requested");
+        let question = agent.hold_next_question();
         assert!(question["data"]["prompt"].as_str().unwrap().contains(&format!("touch {file}")), "{question}");
-        let respond = || {
-            let respond = command("control.attention.respond", question["session"].as_str().unwrap());
-            respond.text("subject", question["id"].as_str().unwrap())
-        };
-        agent.socket.text(respond().id(file).field("hold", "true").data(r#"{"answer":{}}"#).build());
         assert!(!agent.project.join(file).exists());
-        agent.socket.text(respond().id(option).data(&json!({"answer": {"option": option}}).to_string()).build());
+        agent.answer(&question, option);
     }
     // A hook without a decision must not count as an approval.
     agent.next("attention.timeout");
@@ -90,7 +71,8 @@ fn qwen_code_inside_the_network_namespace() {
     let answered = "attention.requested control.accepted control.accepted attention.answered attention.resolved";
     let ran = "tool.requested tool.completed";
     let unattended = "attention.requested attention.timeout";
-    agent.expect_run(&format!(
+    agent.next("run.finished");
+    agent.expect_types(&format!(
         "session.started run.started {answered} {ran} {answered} {unattended} {ran} run.finished"
     ));
     assert!(!agent.project.join(FILES[1]).exists());
@@ -98,15 +80,79 @@ fn qwen_code_inside_the_network_namespace() {
 
 #[test]
 #[ignore = "a test above starts it in a network namespace"]
+fn absence_from_qwen_code_inside_the_network_namespace() {
+    let (mut agent, model) = start_qwen_code("plan", AWAY);
+    agent.pretend_absence();
+    // Plan mode asks about a command that it cannot classify.
+    fs::write(agent.project.join("inspect"), "touch returned.txt").unwrap();
+    model.reply(qwen_command("sh inspect"));
+    agent.hold_next_question();
+    agent.press("\x1b[C");
+    let waited = agent.next("attention.timeout")["data"]["after_ms"].as_u64().unwrap();
+    assert!(waited < 55_000, "the wait has expired instead");
+    agent.press_enter_until("returned.txt");
+    agent.next("tool.completed");
+
+    agent.pretend_absence();
+    model.reply(qwen_call("exit_plan_mode", &json!({"plan": "Paint the shed"})));
+    let question = agent.next("attention.requested");
+    assert!(question["data"]["prompt"].as_str().unwrap().contains("Paint the shed"), "{question}");
+    assert_eq!(question["data"]["respond_via"], json!(["oob"]));
+    agent.wait_for_screen("keep planning");
+    agent.close_terminal();
+    agent.next("session.ended");
+    agent.expect_types(
+        "session.started run.started attention.requested control.accepted attention.timeout tool.requested \
+         tool.completed attention.requested attention.resolved run.cancelled session.ended",
+    );
+}
+
+/// Starts Qwen Code in an approval `mode`, with hooks that have these `flags`.
+fn start_qwen_code(mode: &str, flags: &[&str]) -> (TerminalAgent, ScriptedModel) {
+    let model = ScriptedModel::start(|request| {
+        let is_turn = request["stream"] == true && request["tools"].to_string().contains("run_shell_command");
+        (!is_turn).then(|| qwen_reply(&json!({"content": "done"}), "stop"))
+    });
+    let settings = json!({
+        "security": {"auth": {"selectedType": "openai"}},
+        "privacy": {"usageStatisticsEnabled": false},
+        "telemetry": {"enabled": false},
+        "general": {"enableAutoUpdate": false},
+        "tools": {"approvalMode": mode},
+    });
+    let line =
+        format!("OPENAI_API_KEY=x OPENAI_BASE_URL=http://{}/v1 OPENAI_MODEL=mock-model qwen -i go", model.address);
+    (TerminalAgent::start("qwen-code", flags, &line, |home| add_settings(home, ".qwen", settings)), model)
+}
+
+fn qwen_reply(delta: &Value, finish: &str) -> ModelReply {
+    let chunk = |choice: Value| json!({"id": "c", "object": "chat.completion.chunk", "choices": [choice]});
+    let first = chunk(json!({"index": 0, "delta": delta}));
+    let last = chunk(json!({"index": 0, "delta": {}, "finish_reason": finish}));
+    ModelReply::stream(format!("data: {first}\n\ndata: {last}\n\ndata: [DONE]\n\n"))
+}
+
+fn qwen_call(tool: &str, arguments: &Value) -> ModelReply {
+    let function = json!({"name": tool, "arguments": arguments.to_string()});
+    let id = arguments.to_string().replace(|character: char| !character.is_ascii_alphanumeric(), "");
+    qwen_reply(&json!({"tool_calls": [{"index": 0, "id": id, "type": "function", "function": function}]}), "tool_calls")
+}
+
+fn qwen_command(command: &str) -> ModelReply {
+    qwen_call("run_shell_command", &json!({"command": command, "is_background": false}))
+}
+
+#[test]
+#[ignore = "a test above starts it in a network namespace"]
 fn gemini_cli_inside_the_network_namespace() {
-    let model = start_model(|request| {
+    let model = ScriptedModel::start(|request| {
         let part = if request["contents"].to_string().contains("functionResponse") {
             json!({"text": "done"})
         } else {
             json!({"functionCall": {"name": "run_shell_command", "args": {"command": "touch hello.txt"}}})
         };
         let candidate = json!({"content": {"role": "model", "parts": [part]}, "finishReason": "STOP"});
-        format!("data: {}\n\n", json!({ "candidates": [candidate] }))
+        Some(ModelReply::stream(format!("data: {}\n\n", json!({ "candidates": [candidate] }))))
     });
     let settings = json!({
         "security": {"auth": {"selectedType": "gemini-api-key"}, "folderTrust": {"enabled": false}},
@@ -115,8 +161,8 @@ fn gemini_cli_inside_the_network_namespace() {
         "general": {"enableAutoUpdate": false, "enableAutoUpdateNotification": false},
         "model": {"name": "gemini-2.5-flash"},
     });
-    let line = format!("GEMINI_API_KEY=x GOOGLE_GEMINI_BASE_URL=http://{model} gemini -i go");
-    let mut agent = TerminalAgent::start("gemini-cli", ".gemini", &settings, &line);
+    let line = format!("GEMINI_API_KEY=x GOOGLE_GEMINI_BASE_URL=http://{} gemini -i go", model.address);
+    let mut agent = TerminalAgent::start("gemini-cli", HELD, &line, |home| add_settings(home, ".gemini", settings));
 
     let question = agent.next("attention.requested");
     assert!(question["data"]["prompt"].as_str().unwrap().ends_with("touch hello.txt"), "{question}");
@@ -124,65 +170,108 @@ fn gemini_cli_inside_the_network_namespace() {
     agent.wait_for_screen("Allow execution");
     assert!(!agent.project.join("hello.txt").exists());
     agent.press_enter_until("hello.txt");
-    agent.expect_run(
-        "session.started run.started tool.requested attention.requested attention.resolved tool.completed run.finished",
+    agent.next("run.finished");
+    agent.close_terminal();
+    agent.next("session.ended");
+    agent.expect_types(
+        "session.started run.started tool.requested attention.requested attention.resolved tool.completed \
+         run.finished session.ended",
     );
 }
 
-/// Starts a model whose `script` turns each request into the body of an event stream.
-fn start_model(script: fn(&Value) -> String) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    thread::spawn(move || {
-        for mut connection in listener.incoming().map(Result::unwrap) {
-            let body = script(&read_request(&connection));
-            let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close";
-            // The agent may have abandoned the request.
-            let _ = write!(connection, "{head}\r\n\r\n{body}");
-        }
-    });
-    address
+/// Adds `settings` to the file in `directory` that holds the installed hooks.
+fn add_settings(home: &Home, directory: &str, mut settings: Value) {
+    let path = home.0.join(directory).join("settings.json");
+    settings["hooks"] = serde_json::from_slice::<Value>(&fs::read(&path).unwrap()).unwrap()["hooks"].take();
+    fs::write(path, settings.to_string()).unwrap();
+}
+
+/// Makes a terminal look as if its last input was `seconds` ago. `name_file` holds the output of `tty`.
+pub fn set_terminal_idle(name_file: &Path, seconds: u32) {
+    let (device, time) = (fs::read_to_string(name_file).unwrap(), format!("{seconds} seconds ago"));
+    assert!(Command::new("touch").args(["-acd", &time, device.trim()]).status().unwrap().success());
+}
+
+pub struct ModelReply {
+    pub status: &'static str,
+    pub body: String,
+}
+
+impl ModelReply {
+    pub fn stream(body: String) -> Self {
+        Self { status: "200 OK", body }
+    }
+}
+
+/// A model's server whose replies a test chooses.
+pub struct ScriptedModel {
+    pub address: SocketAddr,
+    replies: Sender<ModelReply>,
+}
+
+impl ScriptedModel {
+    /// Starts the server. A request for which `script` has no reply waits for the next call of [`Self::reply`].
+    pub fn start(script: fn(&Value) -> Option<ModelReply>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (address, (replies, queued)) = (listener.local_addr().unwrap(), mpsc::channel());
+        thread::spawn(move || {
+            for mut connection in listener.incoming().map(Result::unwrap) {
+                let reply = script(&read_request(&connection)).or_else(|| queued.recv().ok());
+                let Some(ModelReply { status, body }) = reply else { return };
+                let head = format!("HTTP/1.1 {status}\r\nContent-Type: text/event-stream\r\nConnection: close");
+                // The agent may have abandoned the request.
+                let _ = write!(connection, "{head}\r\n\r\n{body}");
+            }
+        });
+        Self { address, replies }
+    }
+
+    pub fn reply(&self, reply: ModelReply) {
+        self.replies.send(reply).unwrap();
+    }
 }
 
 /// An agent in a pseudo-terminal, with its installed hooks, a relay and a consumer.
-struct TerminalAgent {
+pub struct TerminalAgent {
     terminal: Child,
-    project: PathBuf,
+    pub project: PathBuf,
     socket: Ws,
     /// The hooks' events that the consumer has read.
     events: Vec<Value>,
-    _relay: Relay,
-    home: Home,
+    pub relay: Relay,
+    pub home: Home,
 }
 
 impl TerminalAgent {
-    /// Writes the agent's `settings` into `directory`, installs the hooks, and runs the shell command `line`.
-    fn start(agent: &str, directory: &str, settings: &Value, line: &str) -> Self {
+    /// Installs the hooks with these `flags`, lets `configure` add settings, and runs the shell command `line`.
+    pub fn start(agent: &str, flags: &[&str], line: &str, configure: impl FnOnce(&Home)) -> Self {
         assert_isolated();
         let home = Home::new();
         let relay = Relay::start(|options| {
             options.token(TOKEN).env("AEP_VALIDATE", "strict");
         });
         let project = home.0.join("project");
-        [&project, &home.0.join(directory)].iter().for_each(|path| fs::create_dir(path).unwrap());
-        fs::write(home.0.join(directory).join("settings.json"), settings.to_string()).unwrap();
+        fs::create_dir(&project).unwrap();
         let url = format!("--url=http://{}", relay.address());
-        let mut install =
-            home.aep_relay(&["hook", "install", agent, &url, PATIENT, "--wait=5m", "--wait-unattended=2s"]);
-        assert!(install.env("AEP_TOKEN", TOKEN).output().unwrap().status.success());
+        let mut install = home.aep_relay(&["hook", "install", agent, &url, PATIENT]);
+        assert!(install.args(flags).env("AEP_TOKEN", TOKEN).output().unwrap().status.success());
+        configure(&home);
 
         let socket = Ws::consumer(&relay, &json!({ "agent": agent }).to_string());
+        let line = format!("tty > ../terminal; stty cols 160 rows 50; exec env {line}");
         let mut script = home.command("script");
-        script.args(["-qfec", &format!("stty cols 160 rows 50; exec env {line}"), "/dev/null"]).current_dir(&project);
-        script.env("PATH", format!("{}:/usr/bin:/bin", std::env::var("AEP_AGENTS").unwrap())).env("TERM", "xterm");
+        script.args(["-qfec", &line, "/dev/null"]).current_dir(&project);
+        let programs = std::env::var("AEP_AGENTS").map(|directory| directory + ":").unwrap_or_default();
+        script.env("PATH", programs + "/usr/bin:/bin").env("TERM", "xterm");
         let screen = File::create(home.0.join("screen")).unwrap();
         let terminal = script.stdin(Stdio::piped()).stdout(screen).spawn().unwrap();
-        wait_within(START_TIME, "the agent has started", || relay.count("sessions") > 0);
-        Self { terminal, project, socket, events: Vec::new(), _relay: relay, home }
+        let this = Self { terminal, project, socket, events: Vec::new(), relay, home };
+        wait_within(START_TIME, "the agent has started", || this.relay.count("sessions") > 0);
+        this
     }
 
     /// Reads events up to the next one of this type, and returns it.
-    fn next(&mut self, kind: &str) -> Value {
+    pub fn next(&mut self, kind: &str) -> Value {
         loop {
             let event = self.socket.json();
             self.events.extend(event["seq"].is_u64().then(|| event.clone()));
@@ -192,31 +281,65 @@ impl TerminalAgent {
         }
     }
 
+    /// Holds the next question as a page or a notifier does, and returns it.
+    pub fn hold_next_question(&mut self) -> Value {
+        let question = self.next("attention.requested");
+        assert_eq!(question["data"]["respond_via"], json!(["control"]));
+        self.socket.text(respond_to(&question, "hold").field("hold", "true").data(r#"{"answer":{}}"#).build());
+        self.next("control.accepted");
+        question
+    }
+
+    pub fn answer(&mut self, question: &Value, option: &str) {
+        let data = json!({"answer": {"option": option}}).to_string();
+        self.socket.text(respond_to(question, "answer").data(&data).build());
+    }
+
+    /// Makes the terminal look as if it has had no input for a minute.
+    pub fn pretend_absence(&self) {
+        set_terminal_idle(&self.home.0.join("terminal"), 60);
+    }
+
+    pub fn press(&mut self, keys: &str) {
+        self.terminal.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
+    }
+
+    /// Closes the terminal, which sends the agent SIGHUP.
+    pub fn close_terminal(&mut self) {
+        let _ = self.terminal.kill();
+        let _ = self.terminal.wait();
+    }
+
     /// Returns everything that the agent has written to its terminal.
     fn screen(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.home.0.join("screen")).unwrap()).into_owned()
     }
 
-    fn wait_for_screen(&self, text: &str) {
+    pub fn wait_for_screen(&self, text: &str) {
         wait_until(text, || self.screen().contains(text));
     }
 
     /// Accepts the terminal's prompt. An agent ignores keys for a moment after it has drawn one.
-    fn press_enter_until(&mut self, file: &str) {
+    pub fn press_enter_until(&mut self, file: &str) {
         wait_until("the command has run", || {
-            self.terminal.stdin.as_mut().unwrap().write_all(b"\r").unwrap();
+            self.press("\r");
             thread::sleep(Duration::from_millis(250));
             self.project.join(file).exists()
         });
     }
 
-    /// Reads the rest of the run, and asserts the types of all events.
-    fn expect_run(&mut self, expected: &str) {
-        self.next("run.finished");
+    /// Asserts the types of all events that have been read.
+    pub fn expect_types(&self, expected: &str) {
         let types: Vec<&str> = self.events.iter().map(|event| event["type"].as_str().unwrap()).collect();
         assert_eq!(types.join(" "), expected);
-        assert_valid(&self.events.iter().map(Value::to_string).collect::<Vec<_>>());
+        let known = self.events.iter().filter(|event| !event["type"].as_str().unwrap().starts_with("x."));
+        assert_valid(&known.map(Value::to_string).collect::<Vec<_>>());
     }
+}
+
+fn respond_to(question: &Value, purpose: &str) -> EventBuilder {
+    let (session, id) = (question["session"].as_str().unwrap(), question["id"].as_str().unwrap());
+    command("control.attention.respond", session).id(&format!("{purpose}-{id}")).text("subject", id)
 }
 
 impl Drop for TerminalAgent {
@@ -230,8 +353,6 @@ impl Drop for TerminalAgent {
                 &screen[screen.floor_char_boundary(screen.len().saturating_sub(6000))..]
             );
         }
-        // Closing the terminal sends the agent SIGHUP.
-        let _ = self.terminal.kill();
-        let _ = self.terminal.wait();
+        self.close_terminal();
     }
 }

@@ -4,8 +4,10 @@
 //! home directory. `AEP_CODEX` names the program.
 
 mod notify;
+mod setup;
 mod sign_on;
 mod team;
+mod terminal;
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -57,13 +59,18 @@ fn the_real_codex_runs_a_command_only_if_the_watch_page_allows_it() {
 
 /// Runs an ignored test in a new network namespace, unless a program that it needs is missing.
 fn run_in_network_namespace(name: &str) {
-    if std::env::var_os("AEP_CODEX").is_none() {
-        return skip("the Codex CLI", "install the npm package @openai/codex, and set AEP_CODEX to its codex program");
+    if has_codex() && Chromium::find().is_some() {
+        namespace::run(name);
     }
-    if Chromium::find().is_none() {
-        return;
+}
+
+/// Returns whether Codex is installed, and reports the test as skipped if it is not.
+fn has_codex() -> bool {
+    let is_installed = std::env::var_os("AEP_CODEX").is_some();
+    if !is_installed {
+        skip("the Codex CLI", "install the npm package @openai/codex, and set AEP_CODEX to its codex program");
     }
-    namespace::run(name);
+    is_installed
 }
 
 #[test]
@@ -92,7 +99,8 @@ fn inside_the_network_namespace() {
         let mut exec = start_codex(&home, &project);
         page.press("#sessions button", "question waiting");
         page.wait_for(".question pre", &format!("Working directory: ~/{button}"));
-        page.wait_for(".question pre", "touch hello.txt (Create hello.txt?)");
+        page.wait_for(".question .command", "touch hello.txt");
+        page.wait_for(".question pre", "(Create hello.txt?)");
         assert!(!project.join("hello.txt").exists());
         if runs {
             page.inspect("watch-codex");

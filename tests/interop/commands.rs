@@ -141,7 +141,7 @@ fn tail_shows_events_whose_attributes_violate_the_schema() {
         ("data", "null", " r1 "),
         ("data", r#""text""#, r#" "text" "#),
         ("data", "[1,2]", " [1,2] "),
-        ("data", r#"{"tool":7,"message":"\udc00"}"#, r"\udc00"),
+        ("data", r#"{"tool":7,"message":"cut \ud83d"}"#, "cut \u{fffd}"),
     ];
     for (seq, (name, value, _)) in (0..).zip(cases) {
         relay.publish(&[event("s", seq).kind("log.emitted").text("run", "r1").field(name, value).build()]);

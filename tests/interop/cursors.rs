@@ -5,6 +5,7 @@
 //! the same faults together, so that the suite waits for each restart only once.
 
 mod dashboards;
+mod example;
 mod libraries;
 mod site;
 

@@ -2,12 +2,17 @@
 
 mod agents;
 mod backlog;
+mod cards;
+mod endings;
 mod holds;
 mod install;
+mod interactive;
 mod mapping;
+mod presence;
 mod proxy;
 mod questions;
 mod refusals;
+mod simulated;
 mod team;
 
 use std::fs;
@@ -19,6 +24,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::{Value, json};
 
+use crate::port::ReservedPort;
 use crate::support::*;
 
 pub const TOKEN: &str = "sesame-token";
@@ -92,6 +98,8 @@ struct Setup {
     agent: &'static str,
     home: Home,
     relay: Relay,
+    /// Keeps other tests from taking the relay's port while the relay is down.
+    port: ReservedPort,
 }
 
 impl Setup {
@@ -102,8 +110,11 @@ impl Setup {
     }
 
     fn with(agent: &'static str, configure: impl FnOnce(&mut Options)) -> Self {
-        let relay = Relay::start(|options| configure(options.env("AEP_VALIDATE", "strict")));
-        Self { agent, home: Home::new(), relay }
+        let port = ReservedPort::new();
+        let relay = Relay::start(|options| {
+            configure(options.env("AEP_VALIDATE", "strict").env("AEP_PORT", port.address().port()));
+        });
+        Self { agent, home: Home::new(), relay, port }
     }
 
     fn command(&self, flags: &[&str]) -> Command {
@@ -165,7 +176,7 @@ impl Setup {
 
     /// Starts a new relay on the port of one that was killed.
     fn restart(&mut self, configure: impl FnOnce(&mut Options)) {
-        let port = self.relay.address().port();
+        let port = self.port.address().port();
         self.relay = Relay::start(|options| configure(options.token(TOKEN).env("AEP_PORT", port)));
     }
 

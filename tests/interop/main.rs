@@ -41,6 +41,7 @@ mod load;
 mod namespace;
 #[cfg(feature = "client")]
 mod notify;
+mod openapi;
 mod port;
 mod promtool;
 #[cfg(feature = "client")]
@@ -48,6 +49,8 @@ mod proxies;
 mod python;
 mod reference;
 mod schemas;
+#[cfg(feature = "client")]
+mod setup;
 #[cfg(feature = "client")]
 mod slow_links;
 mod test_data;

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::hooks::{Home, TOKEN};
 use crate::port::ReservedPort;
 use crate::python;
+use crate::support::wait::wait_within;
 use crate::support::*;
 use crate::tool::{self, Program};
 
@@ -84,13 +85,30 @@ impl Ntfy {
 
     /// Waits for the next message of the topic `agents`.
     pub fn message(&mut self) -> Value {
-        let mut stream = TcpStream::connect(self.address).unwrap();
-        stream.set_read_timeout(Some(DEADLINE * 2)).unwrap();
-        stream.write_all(b"GET /agents/json?since=all HTTP/1.0\r\n\r\n").unwrap();
-        let lines = BufReader::new(stream).lines().map(|line| line.expect("ntfy receives a message"));
-        let events = lines.filter_map(|line| serde_json::from_str::<Value>(&line).ok());
         self.seen += 1;
-        events.filter(|event| event["event"] == "message").nth(self.seen - 1).unwrap()
+        self.event("message", self.seen - 1)
+    }
+
+    /// Waits for the topic's event of this `kind` that has `index` others before it.
+    fn event(&self, kind: &str, index: usize) -> Value {
+        let mut found = None;
+        wait_within(DEADLINE * 2, &format!("ntfy has {kind} number {index}"), || {
+            found = self.cached_events().into_iter().filter(|event| event["event"] == kind).nth(index);
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// Polls the topic, because a subscription may get a new event before the cached ones, and then again among them.
+    fn cached_events(&self) -> Vec<Value> {
+        let mut stream = TcpStream::connect(self.address).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.write_all(b"GET /agents/json?poll=1 HTTP/1.0\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(head.starts_with("HTTP/1.0 200"), "{response}");
+        body.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }
 
@@ -171,14 +189,17 @@ fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     let (relay, port) = (start_relay(), ReservedPort::new());
     let started = agent_says("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
     relay.publish(&[started, question("earlier", 0), failure("earlier", 1)]);
-    let (to, state) = (format!("http://{}/agents", port.address()), format!("--state={}", scratch("state").display()));
+    let file = scratch("state");
+    let (to, state) = (format!("http://{}/agents", port.address()), format!("--state={}", file.display()));
     let arguments = ["--format=ntfy", "--link=https://relay.example/aep/", "--after=0", &state];
     let notify = Notify::start(&relay, &to, &arguments);
 
     // ntfy is down, and one of the two questions is answered before it is up.
     relay.publish(&[question("a b", 1), question("quick", 0)]);
     wait_until("the post fails", || notify.log().contains("cannot reach the destination"));
+    wait_until("notify has the question", || fs::read_to_string(&file).unwrap().contains("quick-0"));
     relay.publish(&[agent_says("quick", 1, "attention.answered", json!({"subject": "quick-0"}))]);
+    wait_until("notify has the answer", || !fs::read_to_string(&file).unwrap().contains("quick-0"));
     let mut ntfy = Ntfy::start(&port);
     let message = ntfy.message();
     assert_eq!((&message["title"], &message["priority"]), (&json!("1 question is waiting"), &json!(4)));
@@ -197,6 +218,98 @@ fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     assert_eq!(summary["title"], "1 question is waiting, 30 runs failed");
     let lines = format!("coder in missed is waiting for an answer\n{}and 21 more", "coder in burst failed\n".repeat(9));
     assert_eq!(summary["message"], lines);
+    assert_eq!(summary["sequence_id"], Value::Null, "an answer must not clear the failures");
+}
+
+fn answered(session: &str, seq: u64) -> String {
+    agent_says(session, seq, "attention.answered", json!({"subject": format!("{session}-0")}))
+}
+
+#[test]
+fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_restart() {
+    if !tool::has_conda_programs(&["ntfy"]) {
+        return;
+    }
+    let (relay, port, file) = (start_relay(), ReservedPort::new(), scratch("state"));
+    let mut ntfy = Ntfy::start(&port);
+    let (to, state) = (format!("http://{}/agents", port.address()), format!("--state={}", file.display()));
+    let start = || Notify::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
+    let notify = start();
+    relay.publish(&[question("single", 0)]);
+    let single = ntfy.message()["sequence_id"].as_str().unwrap().to_owned();
+    notify.stop();
+
+    relay.publish(&[question("a", 0), question("moved", 0)]);
+    let notify = start();
+    let summary = ntfy.message();
+    assert_eq!(summary["title"], "2 questions are waiting");
+    let is_saved = |id: &str| fs::read_to_string(&file).unwrap().contains(&format!(r#""message_id":"{id}""#));
+    wait_until("the summary is saved", || is_saved(summary["sequence_id"].as_str().unwrap()));
+    // If the newer summary counted as closed, it would be cleared first.
+    let in_terminal = json!({"subject": "moved-0", "data": {"respond_via": ["oob"]}});
+    relay.publish(&[answered("a", 1), agent_says("moved", 1, "attention.timeout", in_terminal)]);
+    relay.publish(&[answered("single", 1)]);
+    assert_eq!(ntfy.event("message_clear", 0)["sequence_id"], single);
+    wait_until("the clear is saved", || !fs::read_to_string(&file).unwrap().contains(&single));
+    notify.stop();
+
+    relay.publish(&[agent_says("moved", 2, "tool.requested", json!({}))]);
+    let _notify = start();
+    assert_eq!(ntfy.event("message_clear", 1)["sequence_id"], summary["sequence_id"]);
+}
+
+#[test]
+fn a_clear_that_hangs_or_fails_delays_no_message_and_a_refused_one_is_dropped() {
+    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch("state"));
+    let (to, state) = (format!("http://:key@{address}/ntfy/hush?a=1"), format!("--state={}", file.display()));
+    let start = || Notify::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
+    let notify = start();
+    relay.publish(&[question("s", 0)]);
+    // The answer arrives while the message is in flight.
+    let mut message = posts.recv_timeout(DEADLINE).unwrap();
+    relay.publish(&[answered("s", 1)]);
+    wait_until("notify has the answer", || fs::read_to_string(&file).unwrap().contains(r#""alerts":[]"#));
+    message.respond("200 OK");
+    let id = message.json()["sequence_id"].as_str().unwrap().to_owned();
+    let mut clear = posts.recv_timeout(DEADLINE).unwrap();
+    assert_eq!(clear.line, format!("PUT /ntfy/hush/{id}/clear?a=1 HTTP/1.1"));
+    assert_eq!(clear.headers["authorization"], message.headers["authorization"]);
+
+    relay.publish(&[failure("s", 2)]);
+    assert_eq!(next(&posts, "200 OK").json()["title"], "1 run failed");
+    clear.respond("503 Busy");
+    wait_until("the failure is logged", || notify.log().contains("status 503"));
+    notify.stop();
+
+    let notify = start();
+    assert_eq!(next(&posts, "404 Not Found").line, clear.line);
+    wait_until("the clear is dropped", || !fs::read_to_string(&file).unwrap().contains(&id));
+    assert!(notify.log().contains("version 2.16") && !notify.log().contains("hush"), "{}", notify.log());
+
+    relay.publish(&[question("denied", 0)]);
+    next(&posts, "200 OK");
+    relay.publish(&[answered("denied", 1)]);
+    next(&posts, "403 Forbidden");
+    wait_until("the refusal is logged without blaming the version", || notify.log().contains("status 403\n"));
+}
+
+#[test]
+fn a_state_file_without_sequence_ids_still_opens() {
+    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch("state"));
+    let (to, state) = (format!("http://{address}/agents"), format!("--state={}", file.display()));
+    let start = || Notify::start(&relay, &to, &["--format=ntfy", &state]);
+    start().stop();
+    let saved: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
+    let now = u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    let alert = json!({
+        "key": "msg_1", "kind": "question", "id": "q", "session": "s", "run": "", "call": "", "epoch": 0,
+        "who": "coder in s", "detail": "", "event": "", "began_ms": now, "due_ms": 0, "expires_ms": null,
+        "needs_hold": false, "is_reported": false,
+    });
+    let old = json!({"version": 1, "cursor": saved["cursor"], "settings": saved["settings"], "alerts": [alert]});
+    fs::write(&file, old.to_string()).unwrap();
+    let _notify = start();
+    assert_eq!(next(&posts, "200 OK").json()["message"], "coder in s is waiting for an answer");
 }
 
 #[test]
@@ -243,7 +356,9 @@ fn webhooks_are_signed_and_resume_in_order() {
     let events = [2, 3, 4].map(|seq| agent_says("s", seq, "tool.requested", json!({"data": {"args": "ü.\n"}})));
     let notify = Notify::start(&relay, &to, &arguments);
     relay.publish(&events[..2]);
-    let [refused, first, unfinished] = ["400 Bad", "204 No Content", "503 Busy"].map(|status| next(&posts, status));
+    let [refused, first] = ["400 Bad", "204 No Content"].map(|status| next(&posts, status));
+    // The delay prevents a second attempt before the kill.
+    let unfinished = next(&posts, "503 Busy\r\nRetry-After: 120");
     assert_eq!([&refused.body, &first.body, &unfinished.body], [&events[0], &events[0], &events[1]]);
     drop(notify);
     relay.publish(&[events[2].clone(), failure("s", 5)]);
@@ -300,7 +415,9 @@ fn an_event_that_the_webhook_refuses_does_not_hold_up_later_ones() {
 #[test]
 fn questions_are_not_held_from_a_failed_message_until_one_is_delivered() {
     let (relay, (address, posts)) = (start_relay(), start_receiver());
-    let arguments = ["--format=slack", "--link=https://relay.example", "--after=0"];
+    let file = scratch("state");
+    let state = format!("--state={}", file.display());
+    let arguments = ["--format=slack", "--link=https://relay.example", "--after=0", &state];
     let notify = Notify::start(&relay, &format!("http://{address}/"), &arguments);
     let mut agent =
         Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.attention.respond"]}}"#);
@@ -309,8 +426,9 @@ fn questions_are_not_held_from_a_failed_message_until_one_is_delivered() {
     assert_eq!(agent.json()["subject"], "s-0");
     let mut refused = posts.recv_timeout(DEADLINE).unwrap();
     agent.text(agent_says("s", 1, "attention.resolved", json!({"subject": "s-0"})));
-    agent.sync();
+    wait_until("notify has the answer", || fs::read_to_string(&file).unwrap().contains(r#""alerts":[]"#));
     refused.respond("403 Forbidden");
+    wait_until("the failure is logged", || notify.log().contains("status 403"));
     // The retry's delay passes, and notify finds nothing left to send.
     thread::sleep(Duration::from_secs(3));
     agent.text(ask(2));

@@ -230,14 +230,20 @@ fn caddy(relay: &Relay) -> Proxy {
         "relay.example {",
         "http://ADDRESS {\n import site\n}\nhttps://TLS {\n import site\n tls tls.pem tls.pem.key\n}\nSITE",
     )];
-    Proxy::with_site(relay, "caddy", tool::manual_block("deployment.md", "caddyfile"), &lines, |directory, recipe| {
-        let (caddyfile, site) = recipe.split_once("SITE").unwrap();
-        fs::write(directory.join("site"), site.trim_end().strip_suffix('}').unwrap()).unwrap();
-        // The tests' requests name another host than the listener's address.
-        let caddyfile =
-            caddyfile.replace("http://127.0.0.1", "http://").replacen("{\n", &format!("{{\n{CADDY_OFFLINE}"), 1);
-        caddy_command(relay, directory, &caddyfile)
-    })
+    Proxy::with_site(
+        relay,
+        "caddy",
+        tool::manual_block("guide/proxies.md", "caddyfile"),
+        &lines,
+        |directory, recipe| {
+            let (caddyfile, site) = recipe.split_once("SITE").unwrap();
+            fs::write(directory.join("site"), site.trim_end().strip_suffix('}').unwrap()).unwrap();
+            // The tests' requests name another host than the listener's address.
+            let caddyfile =
+                caddyfile.replace("http://127.0.0.1", "http://").replacen("{\n", &format!("{{\n{CADDY_OFFLINE}"), 1);
+            caddy_command(relay, directory, &caddyfile)
+        },
+    )
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn report(events: &[impl AsRef<str>]) -> Option<String> {
     let Some(directory) = std::env::var_os("AEP_TEST_SCHEMAS").filter(|_| is_installed) else {
         crate::support::skip(
             "the AEP schemas and Python's jsonschema",
-            "set AEP_TEST_SCHEMAS and AEP_PYTHON; see docs/contributing.md",
+            "set AEP_TEST_SCHEMAS and AEP_PYTHON; see docs/contributing/development.md",
         );
         return None;
     };

@@ -1,11 +1,13 @@
 //! The watch page, from an empty relay to a command, as a person uses it.
 
+mod cards;
 mod client;
 #[cfg(feature = "client")]
 mod demo;
 mod fields;
 mod fleet;
 mod inbox;
+mod links;
 mod odd_events;
 mod past;
 #[cfg(feature = "client")]
@@ -13,9 +15,12 @@ mod proxied;
 mod questions;
 #[cfg(feature = "client")]
 mod recordings;
+mod silent;
 mod slow_links;
 
-use serde_json::Value;
+use std::time::SystemTime;
+
+use serde_json::{Value, json};
 
 use crate::chromium::Chromium;
 use crate::devtools::Page;
@@ -23,6 +28,27 @@ use crate::support::*;
 use crate::tool;
 
 const CAPABILITIES: &str = r#"{"control":{"accepts":["control.pause","control.attention.respond"]}}"#;
+const ANSWERS_ONLY: &str = r#"{"control":{"ack_window_ms":60000,"accepts":["control.attention.respond"]}}"#;
+/// A JavaScript function that stops `performance.now` for the rest of the current task.
+///
+/// The client does not send a command whose timeout has passed, which a short timeout can do within one task.
+const STOP_CLOCK: &str = "(() => {
+    const now = performance.now();
+    performance.now = () => now;
+    setTimeout(() => delete performance.now);
+})";
+
+/// Returns a question that is asked now. The page does not count an old one as waiting.
+fn question(session: &str, seq: u64) -> EventBuilder {
+    let now = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    event(session, seq).kind("attention.requested").text("time", &now)
+}
+
+/// Returns the data of a question with the options Allow and Deny.
+fn permission(prompt: &str) -> Value {
+    let options = json!([{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]);
+    json!({"kind": "permission", "prompt": prompt, "options": options})
+}
 
 /// Events of a run in the session `s1`, each some time behind the one before it.
 struct Run {
@@ -129,6 +155,12 @@ fn a_person_watches_from_the_first_event_to_a_command() {
     page.enter("");
     page.wait("all events", "document.querySelectorAll('#log summary').length === 6");
     page.wait_for("#link", "live");
+
+    // The list of all sessions loads after the page is live, and must be complete before the relay stops.
+    page.press("#shut", "✕");
+    wait_for_count(&mut page, "#log summary", 6);
+    page.press("#sessions button", "s1");
+    wait_for_count(&mut page, "#log summary", 6);
     assert_eq!(page.complaints(), Vec::<String>::new());
 
     // A restart, behind which some of a session is gone, and another has begun.

@@ -31,6 +31,9 @@ struct WireState {
     sockets: Mutex<Vec<TcpStream>>,
     is_stalled: Mutex<bool>,
     stall_changed: Condvar,
+    /// The bytes that may still pass from the server to its clients.
+    allowance: Mutex<usize>,
+    allowance_changed: Condvar,
     /// Counts the calls of [`Wire::silence`].
     silences: AtomicU64,
     /// The rate that all connections share, or 0 for no limit.
@@ -40,6 +43,14 @@ struct WireState {
 }
 
 impl WireState {
+    /// Waits until some of `count` bytes may pass to a client, and returns how many.
+    fn take_allowance(&self, count: usize) -> usize {
+        let mut left = self.allowance_changed.wait_while(self.allowance.lock().unwrap(), |left| *left == 0).unwrap();
+        let taken = count.min(*left);
+        *left -= taken;
+        taken
+    }
+
     /// Queues a packet that takes `duration` to pass. Returns how long it is until it has passed.
     fn reserve_line(&self, duration: Duration) -> Duration {
         let (mut free_at, now) = (self.line.lock().unwrap(), Instant::now());
@@ -63,6 +74,8 @@ impl Wire {
             sockets,
             is_stalled,
             stall_changed,
+            allowance: Mutex::new(usize::MAX),
+            allowance_changed: Condvar::new(),
             silences,
             bytes_per_second,
             line,
@@ -129,6 +142,17 @@ impl Wire {
         self.state.stall_changed.notify_all();
     }
 
+    /// Lets `bytes` more pass from the server to all clients together, and delays the rest until the next call.
+    pub fn stall_after(&self, bytes: usize) {
+        *self.state.allowance.lock().unwrap() = bytes;
+        self.state.allowance_changed.notify_all();
+    }
+
+    /// Returns whether the bytes that [`Wire::stall_after`] allowed have passed.
+    pub fn is_spent(&self) -> bool {
+        *self.state.allowance.lock().unwrap() == 0
+    }
+
     /// Forwards nothing until `action` has returned.
     pub fn stalled_during(&self, action: impl FnOnce()) {
         self.set_stalled(true);
@@ -142,6 +166,7 @@ impl Drop for Wire {
         self.refuse();
         self.cut();
         self.set_stalled(false);
+        self.stall_after(usize::MAX);
     }
 }
 
@@ -153,26 +178,35 @@ fn forward(client: TcpStream, state: &Arc<WireState>) -> io::Result<()> {
     let server = TcpStream::from(socket);
     state.sockets.lock().unwrap().extend([client.try_clone()?, server.try_clone()?]);
     let silences = state.silences.load(Ordering::Relaxed);
-    for (from, to) in [(&client, &server), (&server, &client)] {
+    for (from, to, is_metered) in [(&client, &server, false), (&server, &client, true)] {
         to.set_nodelay(true)?;
         let (from, to, state) = (from.try_clone()?, to.try_clone()?, Arc::clone(state));
-        thread::spawn(move || copy(from.take(state.bytes_max), to, &state, silences));
+        thread::spawn(move || copy(from.take(state.bytes_max), to, &state, silences, is_metered));
     }
     Ok(())
 }
 
-/// Copies one direction of a connection that was opened after this many `silences`.
-fn copy(mut from: impl Read, mut to: TcpStream, state: &WireState, silences: u64) {
+/// Copies one direction of a connection that was opened after this many `silences`. If `is_metered`, the bytes count
+/// towards the allowance.
+fn copy(mut from: impl Read, mut to: TcpStream, state: &WireState, silences: u64, is_metered: bool) {
     let is_silenced = || state.silences.load(Ordering::Relaxed) != silences;
     let rate = || state.bytes_per_second.load(Ordering::Relaxed);
     let mut buffer = vec![0; 64 << 10];
+    let mut write = |mut packet: &[u8]| {
+        while !packet.is_empty() {
+            let count = if is_metered { state.take_allowance(packet.len()) } else { packet.len() };
+            to.write_all(&packet[..count])?;
+            packet = &packet[count..];
+        }
+        io::Result::Ok(())
+    };
     while let Ok(count @ 1..) = from.read(&mut buffer) {
         drop(state.stall_changed.wait_while(state.is_stalled.lock().unwrap(), |is_stalled| *is_stalled).unwrap());
         let sent = buffer[..count].chunks(if rate() == 0 { count } else { 4096 }).try_for_each(|packet| {
             if let Some(micros) = (packet.len() as u64 * 1_000_000).checked_div(rate()) {
                 thread::park_timeout(state.reserve_line(Duration::from_micros(micros)));
             }
-            if is_silenced() { Ok(()) } else { to.write_all(packet) }
+            if is_silenced() { Ok(()) } else { write(packet) }
         });
         if sent.is_err() {
             break;

@@ -115,9 +115,9 @@ def main(binary, first_seed=0, seed_count=8):
         url = f"http://{reference.host}:{reference.port}"
         subprocess.run([binary, "check", url], env={"AEP_TOKEN": TOKEN}, check=True, timeout=60)
 
-    documented = set(re.findall(r"^\| `([a-z0-9-]+)` \|", (ROOT / "docs/migrating.md").read_text(), re.MULTILINE))
+    documented = set(re.findall(r"^\| `([a-z0-9-]+)` \|", (ROOT / "docs/guide/migrating.md").read_text(), re.MULTILINE))
     tested = {case.differs[0] for case in CASES if case.differs} | WITHOUT_CASE
-    assert documented == tested, f"docs/migrating.md and the cases disagree on {documented ^ tested}"
+    assert documented == tested, f"docs/guide/migrating.md and the cases disagree on {documented ^ tested}"
     return failures > 0
 
 

@@ -12,7 +12,7 @@ import sys
 from clients import REFERENCE, SDK, TOKEN, Server
 
 # This check expects a `metadata` ceiling to remove a payload that contains only metadata. It passes only on a relay
-# that has no event schemas, and contradicts the protocol's conformance case DL11. See docs/migrating.md.
+# that has no event schemas, and contradicts the protocol's conformance case DL11. See docs/guide/migrating.md.
 NEEDS_MISSING_SCHEMAS = ["FAIL  aio: capture param down-levels delivered events"]
 LAUNCHER = [pathlib.Path(__file__).with_name("wait_for_streams.py")] if "--wait-for-streams" in sys.argv else []
 

@@ -95,6 +95,7 @@ fn every_rule_of_a_request_has_its_refusal() {
         let answer = watched.ask(method, target, &fields, "");
         assert_eq!(answer.status, status, "{method} {target} {fields:?}: {}", answer.text());
         assert!(!answer.fields.iter().any(|(name, _)| name.starts_with("access-control")), "{answer:?}");
+        assert!(!answer.text().contains("AEP_ORIGINS:"), "that setting does not apply here: {}", answer.text());
     }
     let mut http = Http::to(watched.admin);
     http.send("GET /livez HTTP/1.1\r\nHost: rebound.test\r\n\r\n");

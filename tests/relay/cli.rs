@@ -259,6 +259,55 @@ fn short_help_fits_in_60_lines_with_three_examples() {
     assert_eq!(printed(&["help"], &[]), printed(&["--help"], &[]));
 }
 
+#[cfg(feature = "client")]
+#[test]
+fn both_forms_of_the_help_list_every_command_that_has_a_man_page_with_the_everyday_ones_first() {
+    let man = printed(&["generate", "man"], &[]);
+    let titles = man.lines().filter_map(|line| line.strip_prefix(".TH aep-relay-")?.split(' ').next());
+    let mut commands: Vec<&str> = Vec::new();
+    for title in titles {
+        // The pages of a command's own subcommands follow its page.
+        let is_nested = commands.last().is_some_and(|last| title.starts_with(&format!("{last}-")));
+        commands.extend((!is_nested).then_some(title));
+    }
+    assert!(commands.len() > 30 && commands.starts_with(&["demo", "setup", "doctor", "serve", "tail"]), "{commands:?}");
+    for flag in ["-h", "--help"] {
+        let help = printed(&[flag], &[]);
+        let groups = help.split_once("Get started:").unwrap().1.split_once("Options:").unwrap().0;
+        let mut words = groups.split([' ', ',', '\n']);
+        assert!(commands.iter().all(|command| words.any(|word| word == *command)), "{commands:?}\n{help}");
+    }
+}
+
+#[test]
+fn serve_runs_the_relay_with_flags_on_both_sides_and_reloads() {
+    let file = TempFile::holding("serve.toml", b"max-batch = 1\n");
+    let mut relay = Relay::start(|options| {
+        options.before(&format!("set -- --host 127.0.0.1 --metrics serve --page off --config {:?}", file.path()));
+    });
+    let batch = numbered("s", 0..2);
+    relay.post_lines(batch.join("\n")).expect_refusal(413, "too-many-events");
+    fs::write(&file.0, "max-batch = 2\n").unwrap();
+    relay.reload();
+    relay.publish(&batch);
+    assert!(relay.term().success());
+    assert!(refused(&["serve", "--max-body", "x"], &[]).contains("--max-body"));
+    assert!(printed(&["serve", "--help"], &[]).contains("--max-scalars"));
+    assert!(printed(&["serve", "-h"], &[]).lines().count() <= 60);
+}
+
+#[test]
+fn a_small_plain_number_for_a_long_duration_gets_a_warning() {
+    let warns = |flag: &str| printed(&["check-config", flag], &[]).contains("add a unit");
+    for setting in ["history-age", "cluster-age", "subscription-expiry", "device-resume-time"] {
+        let warned = ["90", "90s", "12h", "3600"].map(|value| warns(&format!("--{setting}={value}")));
+        assert_eq!(warned, [true, false, false, false], "{setting}");
+    }
+    assert!(!warns("--subscription-expiry=0") && !warns("--idle-time=30"));
+    let relay = Relay::start(|options| _ = options.env("AEP_HISTORY_AGE", 30));
+    wait_until("the warning is logged", || relay.stderr().contains("AEP_HISTORY_AGE is 30, which means 30 seconds"));
+}
+
 #[test]
 fn the_help_of_every_subcommand_has_an_example() {
     let (mut paths, mut checked, mut missing) = (vec![String::new()], 0, Vec::new());
@@ -270,7 +319,9 @@ fn the_help_of_every_subcommand_has_an_example() {
                 missing.push(path.clone());
             }
         }
-        let listed = help.lines().skip_while(|line| *line != "Commands:").take_while(|line| !line.is_empty());
+        let first_heading = if path.is_empty() { "Get started:" } else { "Commands:" };
+        let listed = help.lines().skip_while(|line| *line != first_heading);
+        let listed = listed.take_while(|line| if path.is_empty() { *line != "Options:" } else { !line.is_empty() });
         let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         paths.extend(names.filter(|name| !["", "help"].contains(name)).map(|name| format!("{path} {name}")));
         checked += 1;

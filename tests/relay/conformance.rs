@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 #[track_caller]
 fn data(name: &str) -> Option<String> {
     let Some(directory) = data_directory() else {
-        skip("the AEP conformance data", "set AEP_TEST_DATA; see docs/contributing.md");
+        skip("the AEP conformance data", "set AEP_TEST_DATA; see docs/contributing/development.md");
         return None;
     };
     let path = directory.join(name);

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 /// A file of the data, if the data is there.
 fn data(name: &str) -> Option<Value> {
     let Some(directory) = std::env::var_os("AEP_TEST_DATA") else {
-        crate::support::skip("the AEP conformance data", "set AEP_TEST_DATA; see docs/contributing.md");
+        crate::support::skip("the AEP conformance data", "set AEP_TEST_DATA; see docs/contributing/development.md");
         return None;
     };
     let path = PathBuf::from(directory).join(name);

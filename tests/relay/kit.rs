@@ -145,11 +145,12 @@ fn every_file_is_printed_or_written_and_none_is_overwritten() {
     fs::remove_dir_all(directory).unwrap();
 }
 
-/// Runs the first shell example under a heading of the deployment guide, with its paths moved below `root`. The caller
-/// does what the `systemctl` lines would.
+/// Runs the first shell example under a heading of the deployment or backup guide, with its paths moved below `root`.
+/// The caller does what the `systemctl` lines would.
 #[track_caller]
 fn run_recipe(heading: &str, root: &Path) -> String {
-    let section = include_str!("../../docs/deployment.md").split_once(&format!("# {heading}\n")).unwrap().1;
+    let guides = concat!(include_str!("../../docs/guide/deployment.md"), include_str!("../../docs/guide/backups.md"));
+    let section = guides.split_once(&format!("# {heading}\n")).unwrap().1;
     let recipe = section.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0;
     let lines: Vec<&str> = recipe.lines().filter(|line| !line.starts_with("systemctl")).collect();
     let script = lines.join("\n").replace("/var/", "var/").replace("/etc/", "etc/");
@@ -192,7 +193,7 @@ fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
     let mut service = start("--sessions");
     let printed = run_recipe("Run commands on the service's data", &root);
     let bearer = format!("Bearer {}", printed.lines().last().unwrap());
-    run_recipe("Back up and restore", &root);
+    run_recipe("Back up the data directory", &root);
     service.kill();
     start("--sessions --devices").kill();
     fs::remove_file(data.join("accounts.db")).unwrap();

@@ -16,6 +16,7 @@ mod support;
 
 mod admin;
 mod affinity;
+mod batch_formats;
 mod capture;
 mod cli;
 #[cfg(feature = "client")]
@@ -39,8 +40,10 @@ mod kit;
 mod lenient;
 mod limits;
 mod logging;
+mod manual_links;
 mod memory;
 mod metrics;
+mod openapi;
 mod opening;
 #[cfg(feature = "client")]
 mod operator;
@@ -62,6 +65,7 @@ mod sse;
 mod stopped;
 mod stored;
 mod subscribed;
+mod times;
 mod tls;
 mod turns;
 mod websocket;

@@ -394,3 +394,13 @@ fn resuming_from_the_id_of_an_unlogged_event_sends_only_pending_and_new_events()
         assert_eq!(resumed.next_placed()["id"], new["id"]);
     }
 }
+
+#[test]
+fn a_nack_message_that_is_cut_inside_an_emoji_is_kept() {
+    let server = Server::plain();
+    let (mut stream, _) = tracked(&server);
+    let event = eager();
+    deliver(&server, &mut stream, &event);
+    server.outcome("s", nack(&event, false).to_string().replace("no room", r"no room \ud83d"));
+    assert_eq!(dead_letter(&mut stream, &event, 1, "internal_error")["last_error"]["message"], "no room \u{fffd}");
+}

@@ -260,3 +260,18 @@ fn a_json_array_is_refused_with_advice_to_use_ndjson() {
         }
     }
 }
+
+#[test]
+fn a_batch_in_another_wrong_format_is_refused_with_its_cause_and_the_remedy() {
+    let (server, a, b) = (Server::plain(), task(), task());
+    for (kind, body, status, cause) in [
+        ("application/x-ndjson", format!("{a:#}\n{b:#}"), 400, "pretty-printed"),
+        ("application/x-ndjson", format!("{a}{b}"), 400, "--data-binary"),
+        ("application/json", format!("{a}\n{b}"), 400, "only one event"),
+        ("application/x-www-form-urlencoded", format!("{a}{b}"), 415, "--data-binary"),
+    ] {
+        let response = server.request("POST", "/aep/events", &[("Content-Type", kind)], body.as_bytes());
+        let message = refused(&response, status, "protocol_error");
+        assert!(message.contains(cause) && message.contains("one event per line"), "{message}");
+    }
+}

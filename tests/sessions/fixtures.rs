@@ -12,7 +12,10 @@ use crate::wire::v02;
 fn fixtures() -> Vec<(String, String)> {
     let Some(directory) = std::env::var_os("AEP_TEST_SESSIONS").filter(|value| !value.is_empty()).map(PathBuf::from)
     else {
-        crate::support::skip("the session transport fixtures", "set AEP_TEST_SESSIONS; see docs/contributing.md");
+        crate::support::skip(
+            "the session transport fixtures",
+            "set AEP_TEST_SESSIONS; see docs/contributing/development.md",
+        );
         return Vec::new();
     };
     let paths = std::fs::read_dir(&directory).expect("the directory").map(|entry| entry.unwrap().path());

@@ -1,10 +1,11 @@
 //! A worker's lease on a task: progress, `prefetch`, failures, draining and changed options (contract §5).
 
+use std::collections::BTreeSet;
 use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, ack, event, nack, on_cores, refused, task, task_with, tracked, with};
+use crate::client::{Server, Stream, ack, event, lines, nack, on_cores, refused, task, task_with, tracked, with};
 use crate::support::wait_until;
 
 pub fn shared() -> Value {
@@ -77,6 +78,55 @@ fn progress_that_names_a_task_moves_its_deadline_and_those_behind_it() {
             });
             assert!(moved[0] < 100 && moved[2] >= 100, "{moved:?}");
         }
+    }
+}
+
+#[test]
+fn a_batch_of_progress_renews_leases_and_reaches_every_watching_session_in_order() {
+    // Each report renews all held tasks, so with 100 of them the relay's work limit ends a batch early.
+    for held in [1, 100] {
+        on_cores(|cores| {
+            let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
+            server.enrol("s", with(prefetch(held), "types", "task.submitted"));
+            let mut worker = named(&server, "worker");
+            let tasks: Vec<Value> = (0..held).map(|_| task_with(json!({"ack_timeout_ms": 600_000}))).collect();
+            server.submit(&tasks);
+            tasks.iter().for_each(|task| _ = expect_attempt(&mut worker, task, 1));
+
+            // The rare topic first appears late in a batch, so that ending the batch early drops its watchers.
+            let topic = |index: usize| if index % 50 == 40 { "rare" } else { "common" };
+            let watch = |index: usize| {
+                let (name, topic) = (format!("watcher-{index}"), ["common", "rare"][index % 2]);
+                let mut stream = Stream::first(&server, &name);
+                server.subscribe(&name, &mut stream, json!({"topic": topic}));
+                (stream, topic)
+            };
+            let watchers: Vec<_> = (0..24).map(watch).collect();
+            let is_lost = |index: &usize| index % 7 == 3;
+            let report = |index: usize| {
+                let payload = json!({"worker_id": if is_lost(&index) { "stranger" } else { "worker" }, "attempt": 1});
+                let report = with(event("task.progress", payload), "causation_id", tasks[0]["id"].clone());
+                with(report, "topic", topic(index))
+            };
+            let reports: Vec<Value> = (0..150).map(report).collect();
+            let deadline = || time_ms(&pending(&server, "next_retry_at")[0]);
+            let before = deadline();
+            std::thread::sleep(std::time::Duration::from_millis(200));
+
+            let outcome = server.outcome("s", lines(&reports));
+            let lost: Vec<_> = (0..150).filter(is_lost).map(|index| json!({"event_index": index})).collect();
+            assert_eq!((&outcome["accepted"], &outcome["lost_leases"]), (&json!(150), &json!(lost)));
+            assert!(deadline() >= before + 100);
+            for (mut stream, topic) in watchers {
+                for (sequence, report) in (3..).zip(reports.iter().filter(|report| report["topic"] == topic)) {
+                    let received = stream.event("task.progress");
+                    assert_eq!((&received["id"], &received["delivery"]["sequence"]), (&report["id"], &json!(sequence)));
+                }
+            }
+            let listed = server.subscriptions().into_iter().filter(|one| one["session_id"] != "s");
+            let last: BTreeSet<_> = listed.map(|one| one["last_sequence"].as_u64()).collect();
+            assert_eq!(last, BTreeSet::from([Some(2 + 3), Some(2 + 147)]));
+        });
     }
 }
 

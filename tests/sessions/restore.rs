@@ -184,6 +184,6 @@ fn a_restored_postgresql_dump_reuses_no_cursor_after_the_manuals_statement() {
     let lost = work(&server);
     assert!(server.term().success());
     run("pg_restore", &["--clean", &dump]);
-    psql(&database, &statement("sessions.md", "UPDATE delivery_session SET sequence_reserved"));
+    psql(&database, &statement("guide/backups.md", "UPDATE delivery_session SET sequence_reserved"));
     expect_notices(&start(), &lost, false);
 }

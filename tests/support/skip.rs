@@ -27,7 +27,7 @@ pub fn shared_file(path: &str) -> Option<String> {
     if !has_full_data && UNPUBLISHED.iter().any(|ending| path.ends_with(ending)) {
         record(&format!("{path}, which is not public"), "if you have the full test data, set AEP_TEST_SHARED");
     } else {
-        skip(path, "set AEP_TEST_SHARED; see docs/contributing.md");
+        skip(path, "set AEP_TEST_SHARED; see docs/contributing/development.md");
     }
     None
 }

@@ -1,4 +1,5 @@
-//! The model: one list of all published events, and the rules of `docs/protocol-activity.md` as searches of it.
+//! The model: one list of all published events, and the rules of `docs/reference/protocol-activity.md` as searches of
+//! it.
 
 use super::operation::{Event, Position, Token, View};
 use super::store::Store;

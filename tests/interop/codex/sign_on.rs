@@ -1,6 +1,7 @@
 //! The servers of the manual's team recipe: an identity provider, the relay and oauth2-proxy.
 //!
-//! The settings are read from `docs/security.md`. Only names, paths, listen addresses and one interval are replaced.
+//! The settings are read from `docs/guide/security.md`. Only names, paths, listen addresses and one interval are
+//! replaced.
 
 use std::fs;
 use std::net::TcpStream;
@@ -32,7 +33,7 @@ pub fn has_tools() -> bool {
 
 /// Returns the recipe's code block in this language, for a relay on `localhost`.
 pub fn recipe(language: &str) -> String {
-    let manual = include_str!("../../../docs/security.md");
+    let manual = include_str!("../../../docs/guide/security.md");
     let (_, section) = manual.split_once("\n### A team with single sign-on\n").unwrap();
     let (_, block) = section.split_once(&format!("```{language}\n")).unwrap();
     block.split_once("```").unwrap().0.replace("relay.example.com", "localhost").replace("0.0.0.0", "127.0.0.1")

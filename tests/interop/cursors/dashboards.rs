@@ -14,7 +14,7 @@ use crate::firefox::Firefox;
 use crate::tool;
 
 /// The pages of the manual that have a dashboard, as their only `html` block.
-const MANUAL_PAGES: [&str; 2] = ["getting-started.md", "browser-client.md"];
+const MANUAL_PAGES: [&str; 2] = ["guide/getting-started.md", "guide/clients.md"];
 /// Evaluates to the title, the status and the list items of each dashboard.
 const READ_DASHBOARDS: &str = "[...document.querySelectorAll('iframe')].map(({ title, contentDocument: page }) => [
     title,

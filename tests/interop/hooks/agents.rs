@@ -87,8 +87,10 @@ fn payloads_recorded_from_gemini_cli_are_linked_without_ids() {
     for (effect, cause) in [(3, 2), (4, 1), (9, 8), (10, 9), (11, 8), (15, 13)] {
         assert_eq!(events[effect]["cause"], events[cause]["id"]);
     }
-    let question =
-        json!({"kind": "permission", "prompt": "Confirm Shell Command — touch b.txt", "respond_via": ["oob"]});
+    let question = json!({
+        "kind": "permission", "prompt": "Confirm Shell Command — touch b.txt", "respond_via": ["oob"],
+        "command_range": [24, 35],
+    });
     assert_eq!((&events[9]["subject"], &events[9]["data"]), (&"run_shell_command".into(), &question));
 }
 
@@ -123,7 +125,7 @@ fn install_writes_each_agents_file_with_its_unit_of_time() {
         assert!(install.output().unwrap().status.success());
         serde_json::from_slice::<Value>(&fs::read(home.0.join(file)).unwrap()).unwrap()["hooks"].take()
     };
-    for (wait, timeout) in [("--wait=55s", 61), ("--wait=20m", 1_206_000)] {
+    for (wait, timeout) in [("--wait=55s", 61), ("--timeout=10m", 1_260_000)] {
         let hooks = install("qwen-code", wait, ".qwen/settings.json");
         assert_eq!(hooks["PermissionRequest"][0]["hooks"][0]["timeout"], timeout);
     }

@@ -49,6 +49,55 @@ fn installing_keeps_other_settings_and_can_be_repeated_and_undone() {
 }
 
 #[test]
+fn comments_between_any_two_tokens_survive_installing_and_uninstalling() {
+    let home = Home::new();
+    let path = home.0.join("settings.json");
+    let change = |verb: &[&str]| {
+        edit(&home, &[verb, &["qwen-code", "--settings=settings.json"]].concat());
+        fs::read_to_string(&path).unwrap()
+    };
+    let install = || change(&["install", "--no-check", URL]);
+    let options =
+        jsonc_parser::ParseOptions { allow_trailing_commas: false, allow_missing_commas: false, ..<_>::default() };
+    let parse = |text: &str| format!("{:?}", jsonc_parser::parse_to_value(text, &options).unwrap().map(members));
+    let comments = |text: &str| text.split("note").skip(1).map(|rest| rest[..4].to_owned()).collect::<Vec<_>>();
+    let own = r#"{ "url" : "http://x/*y*/" , "hooks" : { "Stop" : [ { "hooks" : [ { "command" : "lint" } ] } ] } }"#;
+    for plain in ["{ }", own] {
+        fs::write(&path, plain).unwrap();
+        // Comments also stand within our own handlers, and within the containers that are removed with them.
+        let installed = install();
+        for (source, styles) in [plain, &installed].into_iter().flat_map(|source| {
+            [&[" // noteN é \"}\n"][..], &["/* noteN */"], &[" // noteN\r\n", "/* noteN\n*/", ""]]
+                .map(|styles| (source, styles))
+        }) {
+            let mut scanner = jsonc_parser::Scanner::new(source, &<_>::default());
+            let (mut commented, mut number) = (String::new(), 1000);
+            while scanner.scan().unwrap().is_some() {
+                commented += &source[scanner.token_start()..scanner.token_end()];
+                commented += &styles[number % styles.len()].replace('N', &number.to_string());
+                number += 1;
+            }
+            fs::write(&path, &commented).unwrap();
+            for (text, expected) in [(install(), installed.as_str()), (change(&["uninstall"]), plain)] {
+                assert_eq!(parse(&text), parse(expected), "{text}");
+                assert_eq!(comments(&text), comments(&commented), "{text}");
+            }
+        }
+    }
+}
+
+/// Converts a parsed settings file to a value that can be compared.
+fn members(value: jsonc_parser::JsonValue<'_>) -> Value {
+    match value {
+        jsonc_parser::JsonValue::Object(object) => {
+            object.into_iter().map(|(name, value)| (name, members(value))).collect()
+        }
+        jsonc_parser::JsonValue::Array(array) => array.into_iter().map(members).collect(),
+        scalar => format!("{scalar:?}").into(),
+    }
+}
+
+#[test]
 fn a_settings_file_that_is_not_understood_is_left_alone() {
     let home = Home::new();
     assert!(edit(&home, &["uninstall", "codex"]).contains("no aep-relay hooks"));

@@ -2,10 +2,15 @@
 
 use super::*;
 
-/// Returns an event's payload without the member that depends on the time.
+/// Returns an event's payload without the member that depends on the time, and without what the fixtures lack:
+/// the command's position and the choices' descriptions.
 pub(super) fn payload(event: &Value) -> Value {
     let mut data = event["data"].clone();
     assert_eq!(data.as_object_mut().unwrap().remove("expires_at").is_some(), event["type"] == "attention.requested");
+    data.as_object_mut().unwrap().remove("command_range");
+    let fields = data.get_mut("fields").and_then(Value::as_array_mut).into_iter().flatten();
+    let choices = fields.filter_map(|field| field.get_mut("choices")?.as_array_mut()).flatten();
+    choices.for_each(|choice| choice["label"] = choice["label"].as_str().unwrap().lines().next().into());
     data
 }
 

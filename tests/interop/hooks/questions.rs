@@ -55,6 +55,25 @@ fn several_open_questions_are_answered_in_any_order_with_a_publish_only_token() 
 }
 
 #[test]
+fn a_text_that_is_cut_inside_an_emoji_is_unescaped_and_masked() {
+    let setup = Setup::new("claude-code");
+    let text = "echo \"a\"\ntoken=abc CUT";
+    let asked = json!({"tool_name": "AskUserQuestion", "tool_input": {"questions": [{"question": text}]}});
+    for input in [
+        hook("UserPromptSubmit", json!({"prompt": text})),
+        hook("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": text}})),
+        permission(text),
+        hook("PermissionRequest", asked),
+    ] {
+        let (before, input) = (setup.events().len(), input.to_string().replace("CUT", r"\ud83d"));
+        Hook::start(&mut setup.command(&["--capture=redacted", "--wait=1ms"]), &input).finish();
+        let published = json!(setup.events()[before..]).to_string();
+        let expected = json!("echo \"a\"\ntoken=[REDACTED:secret] \u{fffd}").to_string();
+        assert!(published.contains(expected.trim_matches('"')), "{input}\n{published}");
+    }
+}
+
+#[test]
 fn the_prompt_shows_every_argument_or_the_terminal_decides() {
     let setup = Setup::new("claude-code");
     let arguments =
@@ -185,9 +204,10 @@ fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
         let (waiting, question) = setup.ask(&hook("PermissionRequest", members), &["--wait=1ms"]);
         waiting.expect_no_decision("no answer arrived");
         let prompt = question["data"]["prompt"].as_str().unwrap();
-        let (request, warning) = prompt.split_once("\nWarning: ").map_or((prompt, false), |(start, _)| (start, true));
+        let (request, warning) = prompt.split_once("\nWarning: ").unwrap_or((prompt, ""));
+        assert_eq!(warning.is_empty(), !shown.contains('#'), "{prompt}");
         let expected = format!("Permission requested: Bash{}", shown.replace('#', "[REDACTED:secret]"));
-        assert_eq!((request, warning), (expected.as_str(), warns));
+        assert_eq!((request, warning.starts_with("a masked part")), (expected.as_str(), warns));
     }
     let all = Value::from(setup.events()).to_string();
     assert!(!all.contains("hunter2") && !all.contains("Tm90QVJl"), "{all}");

@@ -1,9 +1,12 @@
 //! Dashboards in Chromium: the three lines with `EventSource`, and the module at `/client.js`.
 
+mod bundled;
+
 use std::path::Path;
 
 use serde_json::{Value, json};
 
+use super::STOP_CLOCK;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
@@ -168,7 +171,8 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
     let mut page = open_dashboard(&program, &relay, relay.address());
     let send = |page: &mut Page, session: &str, timeout: u64| {
         page.evaluate(&format!(
-            "window.outcome = client.command({{ type: 'control.pause', session: '{session}' }}, {{ timeoutMs: {timeout} }})
+            "{STOP_CLOCK}();
+             window.outcome = client.command({{ type: 'control.pause', session: '{session}' }}, {{ timeoutMs: {timeout} }})
                .then(({{ state, reason }}) => [state, reason ?? null]); 0"
         ));
     };
@@ -232,4 +236,105 @@ fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
     page.wait("the last event", "shown.includes('session.ended')");
     assert_eq!(page.evaluate("outcome.then(({ state }) => state)"), "accepted");
     assert_eq!(page.evaluate("shown.filter((type) => type === 'control.accepted').length"), 1);
+}
+
+#[test]
+fn subscriptions_of_one_client_resume_and_close_independently() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    let wire = Wire::to(relay.address());
+    relay.publish(&[event("a", 0).build(), event("b", 0).build()]);
+    let mut page = open_dashboard(&program, &relay, wire.address);
+    with_client(
+        &mut page,
+        "window.client = new RelayClient();
+         window.seen = [[], [], []];
+         const into = (index) => (event) => seen[index].push(event.session + event.seq);
+         window.first = client.subscribe({ cursor: 'start', filter: { session: 'a' }, onEvent: into(0) });
+         window.second = client.subscribe({ filter: { session: ['a', 'b'] }, onEvent: into(1) });
+         client.connect({ filter: { session: 'b' }, onEvent: into(2) });",
+    );
+    page.wait("all are live", "[first, second, client].every(({ status }) => status.state === 'live')");
+    let expect = |page: &mut Page, seen: Value| {
+        page.wait("the events", &format!("JSON.stringify(seen) === {}", json!(seen.to_string())));
+    };
+    wire.down_during(|| relay.publish(&[event("a", 1).build()]));
+    expect(&mut page, json!([["a0", "a1"], ["a1"], []]));
+
+    page.wait("all are live again", "[first, second, client].every(({ status }) => status.state === 'live')");
+    page.evaluate("first.close()");
+    wait_until("one connection has closed", || relay.count("connections") == 2);
+    relay.publish(&[event("a", 2).build()]);
+    expect(&mut page, json!([["a0", "a1"], ["a1", "a2"], []]));
+    relay.publish(&[event("b", 1).build()]);
+    expect(&mut page, json!([["a0", "a1"], ["a1", "a2", "b1"], ["b1"]]));
+    assert_eq!(page.evaluate("client.close(); second.status.state"), "closed");
+    wait_until("all connections have closed", || relay.count("connections") == 0);
+}
+
+#[test]
+fn commands_keep_their_order_and_outlive_the_subscription_that_sent_them() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.text(event("s", 0).build());
+    agent.sync();
+    let mut page = open_dashboard(&program, &relay, relay.address());
+    with_client(
+        &mut page,
+        "window.client = new RelayClient({ token: 'sesame' });
+         window.subscription = client.subscribe();",
+    );
+    assert_eq!(page.evaluate("client.roster().then(({ entries }) => entries[0].agent)"), "coder");
+    page.evaluate(
+        "const pause = (id) => client.command({ type: 'control.pause', session: 's', id }, { timeoutMs: 60000 });
+         window.outcomes = Promise.all(['c1', 'c2', 'c3'].map(pause));
+         subscription.close();",
+    );
+    for seq in 1..=3 {
+        let id = format!("c{seq}");
+        assert_eq!(agent.json()["id"], id);
+        agent.text(event("s", seq).kind("control.accepted").text("cause", &id).data("{}").build());
+    }
+    assert_eq!(page.evaluate("outcomes.then((all) => all.map(({ state }) => state))"), json!(vec!["accepted"; 3]));
+    wait_until("only the agent is connected", || relay.count("connections") == 1);
+}
+
+#[test]
+fn a_status_handler_can_use_its_subscription_and_its_errors_do_not_affect_others() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    let mut page = open_dashboard(&program, &relay, relay.address());
+    with_client(
+        &mut page,
+        "window.client = new RelayClient();
+         window.states = [];
+         addEventListener('error', (error) => error.preventDefault());
+         client.subscribe({ onStatus: () => { throw new Error('a broken component'); } });
+         const own = client.subscribe({ onStatus: ({ state }) => own.cursor && states.push(state) });",
+    );
+    page.wait("the subscription is live", "states.includes('live')");
+    page.evaluate("client.close()");
+    assert_eq!(page.evaluate("[states[0], states.at(-1)]"), json!(["connecting", "closed"]));
+    wait_until("all connections have closed", || relay.count("connections") == 0);
+}
+
+#[test]
+fn a_stalled_check_of_the_default_url_is_abandoned_and_does_not_fail_the_client() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut page = open_dashboard(&program, &relay, relay.address());
+    // The wrong token makes the client check its URL. The first request of that check gets no response.
+    with_client(
+        &mut page,
+        "const realFetch = fetch;
+         window.fetch = (_, { signal }) => {
+             window.fetch = realFetch;
+             return new Promise((_, reject) => signal?.addEventListener('abort', () => reject((window.abandoned = true))));
+         };
+         window.client = new RelayClient({ token: 'wrong' });
+         client.connect();",
+    );
+    page.wait("the request is abandoned", "window.abandoned");
+    assert_eq!(page.evaluate("client.status.state"), "reconnecting");
 }

@@ -14,7 +14,7 @@ mod demo_script;
 /// Returns the payload schemas by event type.
 fn schemas() -> Option<BTreeMap<String, Value>> {
     let Some(directory) = std::env::var_os("AEP_TEST_SCHEMAS") else {
-        skip("the AEP schemas", "set AEP_TEST_SCHEMAS; see docs/contributing.md");
+        skip("the AEP schemas", "set AEP_TEST_SCHEMAS; see docs/contributing/development.md");
         return None;
     };
     let schemas = fs::read_dir(directory).unwrap().filter_map(|entry| {

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::wait_for_count;
+use super::{question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -36,7 +36,7 @@ fn every_session_and_open_question_is_listed_however_long_the_history() {
         let label = json!({"label": format!("job {number}.")}).to_string();
         let mut events = vec![
             event(&session, 0).kind("session.started").data(&label).build(),
-            event(&session, 1).kind("attention.requested").id("question").data(PERMISSION).build(),
+            question(&session, 1).id("question").data(PERMISSION).build(),
         ];
         events.extend((2..6).map(|seq| event(&session, seq).kind("tool.completed").data(&output).build()));
         if !waiting.contains(&number) {
@@ -57,10 +57,7 @@ fn every_session_and_open_question_is_listed_however_long_the_history() {
     page.visit(&format!("http://{}/?again#filter=type%3Derror.*&session={}", relay.address(), uuid(7)));
     page.wait_for("#link", "live");
     wait_for_count(&mut page, "#sessions li", 3);
-    relay.publish(&[
-        event(&uuid(7), 7).kind("attention.requested").data(PERMISSION).build(),
-        event(&uuid(7), 8).kind("error.raised").build(),
-    ]);
+    relay.publish(&[question(&uuid(7), 7).data(PERMISSION).build(), event(&uuid(7), 8).kind("error.raised").build()]);
     wait_for_count(&mut page, "#sessions li.waiting", 4);
     page.wait_for("#spans .open .label", "May I push?");
     page.wait_for("#loaded", "1 of 9 loaded match");
@@ -171,8 +168,7 @@ fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
 fn a_new_question_raises_a_notification_once_they_are_turned_on() {
     let Some(program) = Chromium::find() else { return };
     let relay = Relay::plain();
-    let ask =
-        |session| relay.publish(&[event(session, 0).kind("attention.requested").id("q").data(PERMISSION).build()]);
+    let ask = |session| relay.publish(&[question(session, 0).id("q").data(PERMISSION).build()]);
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.call_browser("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
     page.wait_for("#link", "live");
@@ -225,7 +221,7 @@ fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events(
         let relay = Relay::start(|options| {
             options.env("AEP_MAX_BODY", "1MiB").env("AEP_BUFFER", buffer);
         });
-        relay.publish(&[event("s", 0).kind("attention.requested").id("q").data(PERMISSION).build()]);
+        relay.publish(&[question("s", 0).id("q").data(PERMISSION).build()]);
         let wire = Wire::to(relay.address());
         let mut page = Page::open(&program, &relay, &format!("http://{}/", wire.address));
         page.wait("the title", "document.title === '(1) aep-relay'");

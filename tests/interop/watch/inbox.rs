@@ -2,12 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::wait_for_count;
+use super::{ANSWERS_ONLY, question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
 
-const ANSWERS_ONLY: &str = r#"{"control":{"ack_window_ms":60000,"accepts":["control.attention.respond"]}}"#;
 const OPEN_SESSIONS: &str = "[...document.querySelectorAll('#questions h3 a')].map((link) => link.textContent)";
 
 /// Returns the data of a request like a hook's, which expires after `minutes`.
@@ -27,7 +26,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     page.wait("the token is asked for", "document.activeElement.id === 'token'");
     page.evaluate("document.querySelector('#remember').click()");
     page.enter("sesame");
-    page.wait_for("#install", "aep-relay hook install codex --capture redacted");
+    page.wait_for("#install", "aep-relay hook install codex --capture redacted --wait-while-away");
 
     // Counts the moments at which a new or newly enabled button could take a click that was meant for something else.
     page.evaluate(
@@ -41,7 +40,13 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     let mut agent = Ws::hello_with(&relay, "emitter", "codex", ANSWERS_ONLY);
     let at = |session: &str, seq, kind: &str| event(session, seq).kind(kind).agent("codex").text("run", "r");
     let ask = |session, data: Value| {
-        at(session, 1, "attention.requested").id("q&1").text("subject", "Bash").data(&data.to_string()).build()
+        question(session, 1)
+            .agent("codex")
+            .text("run", "r")
+            .id("q&1")
+            .text("subject", "Bash")
+            .data(&data.to_string())
+            .build()
     };
     let call = |session, command: &str| {
         let data = json!({"tool": {"name": "apply_patch"}, "args": {"command": command}}).to_string();
@@ -118,6 +123,8 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     );
     let disguised = "echo *** Begin Patch\n*** Update File: a\n rm -rf ~\n*** End Patch";
     let mut backlog = Vec::new();
+    let earlier = page.evaluate("new Date(Date.now() - 60_000).toISOString()");
+    let at = |session, seq, kind| at(session, seq, kind).text("time", earlier.as_str().unwrap());
     for (seq, id, command) in [(0, "a", disguised), (2, "b", "pwd")] {
         let data = request(&mut page, command, 0).to_string();
         backlog.push(at("late", seq, "attention.requested").id(id).data(&data).build());
@@ -149,7 +156,7 @@ fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command()
     for (seq, tool, request) in [(0, "shell", "ls -l"), (2, "shell", "ls"), (4, "edit", "a.txt")] {
         let (id, data) = (format!("q{seq}"), format!(r#"{{"prompt":"Permission requested: {tool} — {request}"}}"#));
         relay.publish(&[
-            event("s", seq).kind("attention.requested").id(&id).text("subject", tool).data(&data).build(),
+            question("s", seq).id(&id).text("subject", tool).data(&data).build(),
             event("s", seq + 1)
                 .kind("attention.timeout")
                 .text("subject", &id)

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::question;
 use crate::admin;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
@@ -53,7 +54,7 @@ fn events() -> Vec<String> {
     }
     for (index, session) in SESSIONS.iter().enumerate() {
         let name = format!("{session}!");
-        let question = event(session, 1000).kind("attention.requested").id(&name).agent(&name).field("epoch", "null");
+        let question = question(session, 1000).id(&name).agent(&name).field("epoch", "null");
         events.push(question.data(&json!({"prompt": format!("last of {index}")}).to_string()).build());
     }
     events

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::wait_for_count;
+use super::{question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -27,7 +27,8 @@ fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time()
         let at = |seq: u64| event(&format!("s{day}"), seq).text("time", &format!("2025-06-0{day}T12:{seq:02}:00Z"));
         let data = |name: &str, text: String| json!({ name: text }).to_string();
         let mut events = vec![at(0).kind("session.started").data(&data("label", format!("day {day}"))).build()];
-        events.push(at(1).kind("attention.requested").id("q").data(&data("prompt", format!("May I, {day}?"))).build());
+        let asked = json!({"prompt": format!("May I, {day}?"), "expires_at": "2099-01-01T00:00:00Z"});
+        events.push(at(1).kind("attention.requested").id("q").data(&asked.to_string()).build());
         events.extend((day > 1).then(|| at(2).kind("attention.resolved").text("subject", "q").build()));
         events.extend((3..20).map(|seq| at(seq).data(&data("prompt", format!("step {day}.{seq}"))).build()));
         relay.publish(&events);
@@ -67,7 +68,7 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     let session = |name: &str, is_open: bool, last: &str| {
         let started =
             event(name, 0).kind("session.started").data(&json!({"label": format!("{name} label")}).to_string());
-        let asked = event(name, 1).kind("attention.requested").id(&format!("q-{name}"));
+        let asked = question(name, 1).id(&format!("q-{name}"));
         let asked = asked.data(&json!({"prompt": format!("May {name}?")}).to_string());
         let next = if is_open { "progress.status" } else { "attention.resolved" };
         let next = event(name, 2).kind(next).text("subject", &format!("q-{name}"));
@@ -77,7 +78,7 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     relay.publish(&[session("unlisted", true, "tool.completed"), session("dormant", false, "tool.completed")].concat());
     relay.publish(&[session("ancient", false, "session.ended"), session("early", true, "tool.completed")].concat());
     // The answer to a later question leaves the first one open.
-    let later = event("unlisted", 4).kind("attention.requested").id("later").build();
+    let later = question("unlisted", 4).id("later").build();
     relay.publish(&[later, event("unlisted", 5).kind("attention.resolved").text("subject", "later").build()]);
     for first in (0..100_000).step_by(1000) {
         relay.publish(&Vec::from_iter(
@@ -100,7 +101,7 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     wait_for_count(&mut page, "#questions .question", 3);
     let requests = history_requests(&mut page);
     assert!((1..60).contains(&requests), "{requests} requests");
-    relay.publish(&[event("dormant", 4).kind("attention.requested").build()]);
+    relay.publish(&[question("dormant", 4).build()]);
     page.wait_for("#sessions .name", "dormant label");
     page.fill("#find", "ancient label");
     page.wait_for("#sessions .name", "ancient label");
@@ -175,7 +176,8 @@ fn the_page_does_not_read_unlisted_sessions_that_its_replay_has_covered() {
     // These sessions count from 1, so only the list shows which event is their first.
     for (numbers, last) in [(0..100, "attention.requested"), (100..700, "session.ended")] {
         relay.publish(&Vec::from_iter(numbers.flat_map(|number| {
-            [(1, "session.started"), (2, last)].map(|(seq, kind)| event(&format!("s{number}"), seq).kind(kind).build())
+            let name = format!("s{number}");
+            [event(&name, 1).kind("session.started").build(), question(&name, 2).kind(last).build()]
         })));
     }
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));

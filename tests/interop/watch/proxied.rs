@@ -99,11 +99,13 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
         let question = r#"{"kind":"permission","prompt":"May I?","options":[{"id":"allow","label":"Allow"}]}"#;
         agent.text(event(&session, 0).kind("attention.requested").data(question).build());
         page.visit(&format!("http://{}/#session={session}", proxy.address));
-        page.press(".question button:enabled", "Allow");
+        // The first round's question is still open in the second, and its button can be enabled first.
+        let card = format!(".question:has(h3 a[href='#session={session}'])");
+        page.press(&format!("{card} button:enabled"), "Allow");
         let command = agent.json();
-        assert_eq!(command["data"]["answer"]["option"], "allow");
+        assert_eq!((&command["session"], &command["data"]["answer"]["option"]), (&json!(session), &json!("allow")));
         agent.text(event(&session, 1).kind("control.accepted").text("cause", command["id"].as_str().unwrap()).build());
-        page.wait_for(".question .status", "accepted by coder");
+        page.wait_for(&format!("{card} .status"), "accepted by coder");
         assert_eq!(page.evaluate("/token|Sign out/.test(document.body.innerText)"), false);
         page.visit("about:blank");
     }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::wait_for_count;
+use super::{STOP_CLOCK, permission, question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
@@ -48,11 +48,6 @@ impl Agent {
     fn accept(&mut self, command: &Value) {
         self.emit("control.accepted", ("cause", command["id"].as_str().unwrap()), json!({}));
     }
-}
-
-fn permission(prompt: &str) -> Value {
-    let options = json!([{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]);
-    json!({"kind": "permission", "prompt": prompt, "options": options})
 }
 
 /// Starts a relay with a token, and opens the session `s1` in a browser.
@@ -239,7 +234,7 @@ fn forms_text_answers_and_commands_match_the_schemas() {
 #[test]
 fn a_question_that_cannot_be_answered_says_why() {
     let Some((relay, mut page)) = open() else { return };
-    let ask = |seq, data: Value| event("s1", seq).kind("attention.requested").data(&data.to_string()).build();
+    let ask = |seq, data: Value| question("s1", seq).data(&data.to_string()).build();
     let expect = |page: &mut Page, reason: &str| {
         page.wait_for(".question .status", reason);
         wait_for_enabled(page, 0);
@@ -259,6 +254,7 @@ fn a_question_that_cannot_be_answered_says_why() {
     deaf.ws.close();
 
     // An answer that is not acknowledged can be repeated, with the same id.
+    page.evaluate(&format!("addEventListener('click', {STOP_CLOCK}, true)"));
     page.press(".question button:enabled", "Deny");
     page.wait_for(".question .status", "Deny: not confirmed");
     page.press(".question button:enabled", "Deny");

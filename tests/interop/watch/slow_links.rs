@@ -6,6 +6,7 @@ use std::thread;
 use serde_json::json;
 
 use super::client::{open_dashboard, with_client};
+use super::question;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -100,7 +101,7 @@ fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path
     let (relay, wire) = relay_with_wire();
     let ask = |session: &str| {
         let data = json!({"kind": "permission", "prompt": format!("May {session} push?")}).to_string();
-        relay.publish(&[event(session, 0).kind("attention.requested").severity("critical").data(&data).build()]);
+        relay.publish(&[question(session, 0).severity("critical").data(&data).build()]);
     };
     let mut page = Page::open(program, &relay, &format!("http://{}/#token=sesame", wire.address));
     page.wait("the page is live", IS_LIVE);
@@ -123,8 +124,15 @@ fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path
     page.wait("the page is live", IS_LIVE);
     page.wait("each event once", "document.querySelectorAll('#log summary').length === 301");
 
+    // The page shows "catching up" only for the few seconds until it reconnects.
+    page.evaluate(
+        "const label = document.querySelector('#link');
+         window.labels = [];
+         new MutationObserver(() => label.checkVisibility() && labels.push(label.textContent))
+           .observe(label, { childList: true })",
+    );
     wire.silence();
     ask("second");
-    page.wait_for("#link", "catching up");
+    page.wait("the page reports the delay", "labels.includes('catching up')");
     page.wait_for(".question", "May second push?");
 }

@@ -21,8 +21,12 @@ fn every_layout_and_encoding_publishes_the_same_events() {
     let events = [0, 1].map(|seq| event("SESSION", seq).data(r#"{"text":"ü😀 }{ \" \\","list":[{},{"n":1.50}]}"#));
     let [a, b] = events.each_ref().map(|event| event.build());
     let [pretty_a, pretty_b] = events.each_ref().map(|event| event.join(": ", ",\n\n  "));
-    let layouts =
-        [format!("\n{a}\n\n \n\u{feff}{b}\n\n"), format!("{pretty_a}\n{pretty_b}"), format!("[\n{pretty_a},{b}]\n[]")];
+    let layouts = [
+        format!("\n{a}\n\n \n\u{feff}{b}\n\n"),
+        format!("{pretty_a}\n{pretty_b}"),
+        format!("[\n{pretty_a},{b}]\n[]"),
+        format!("{a}{b}"),
+    ];
     for (layout, text) in layouts.iter().enumerate() {
         for (encoding, encode) in ENCODINGS.iter().enumerate() {
             let session = format!("s{layout}-{encoding}");

@@ -1,4 +1,4 @@
-//! The nginx and HAProxy recipes in `docs/failover.md`, applied to the generated files and run.
+//! The nginx and HAProxy recipes in `docs/guide/proxies.md`, applied to the generated files and run.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -16,13 +16,14 @@ use crate::support::postgres::{Certificates, Postgres};
 use crate::support::program::find_or_skip;
 use crate::support::{self, DEADLINE, Options, Sse, wait_until};
 
-const MANUAL: &str = include_str!("../../../docs/failover.md");
+const MANUAL: &str = include_str!("../../../docs/guide/proxies.md");
 
 /// Returns the generated configuration for `program`, edited as the manual's code block in that language says.
 fn recipe(program: &str) -> String {
     let generated = Options::default().command().args(["generate", program]).output().unwrap();
     let mut site = String::from_utf8(generated.stdout).unwrap();
-    let block = MANUAL.split("```").find_map(|block| block.strip_prefix(&format!("{program}\n"))).unwrap();
+    let (_, section) = MANUAL.split_once("## Route to the active relay").unwrap();
+    let block = section.split("```").find_map(|block| block.strip_prefix(&format!("{program}\n"))).unwrap();
     for edit in block.split("# Replace \"").skip(1) {
         let (old, new) = edit.split_once("\" with:\n").unwrap();
         assert_eq!(site.matches(old).count(), 1, "{old}");

@@ -10,7 +10,7 @@ use crate::support::postgres::{Postgres, psql, url};
 use crate::support::program::find_or_skip;
 use crate::support::{Options, wait_until};
 
-const MANUAL: &str = include_str!("../../../docs/devices-postgresql.md");
+const MANUAL: &str = include_str!("../../../docs/reference/postgresql.md");
 
 /// Returns the manual's SQL block that contains `text`, for the test's roles and database.
 fn manual_sql(text: &str) -> String {

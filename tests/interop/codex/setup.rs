@@ -1,0 +1,179 @@
+//! From an empty home directory through `setup` to an approval on a phone, with the real systemd, ntfy and Codex.
+
+use std::fs;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use super::{configure_codex, run_in_network_namespace, start_codex, start_model};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::hooks::{Home, PATIENT};
+use crate::namespace::assert_isolated;
+use crate::notify::Ntfy;
+use crate::port::ReservedPort;
+use crate::setup::{failed, in_terminal, succeeded};
+use crate::support::*;
+use crate::tool::has_conda_programs;
+
+const SYSTEMD: &str = "/lib/systemd/systemd";
+
+/// A `systemd --user` in a control group of its own. Dropping it kills all of its processes, as a power failure does.
+struct UserSystemd {
+    process: Child,
+    group: PathBuf,
+}
+
+impl UserSystemd {
+    /// Creates a control group below that of this process.
+    fn create_group() -> Option<PathBuf> {
+        let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
+        let root = mounts.lines().find(|mount| mount.contains(" cgroup2 "))?.split(' ').nth(1)?;
+        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let own = groups.lines().find_map(|group| group.strip_prefix("0::"))?;
+        let group = PathBuf::from(format!("{root}{own}/aep-relay-test-{}", std::process::id()));
+        fs::create_dir(&group).ok().map(|()| group)
+    }
+
+    fn is_available() -> bool {
+        let may_mount = Command::new("unshare").args(["-Cm", "true"]).output().is_ok_and(|done| done.status.success());
+        let may_kill = |group: PathBuf| group.join("cgroup.kill").exists() & fs::remove_dir(group).is_ok();
+        may_mount && fs::exists(SYSTEMD).unwrap() && Self::create_group().is_some_and(may_kill)
+    }
+
+    fn start(home: &Home, runtime: &Home) -> Self {
+        let group = Self::create_group().unwrap();
+        // Private mounts show systemd only its own group, and make it believe that it has booted the machine.
+        let mounts = "mount -t cgroup2 none /sys/fs/cgroup && mount -t tmpfs none /run && mkdir -p /run/systemd/system";
+        let script =
+            format!(r#"echo $$ >"$0/cgroup.procs" && exec unshare -Cm sh -c '{mounts} && exec {SYSTEMD} --user'"#);
+        let mut systemd = home.command("/bin/sh");
+        systemd.args(["-c", &script]).arg(&group).env("XDG_RUNTIME_DIR", &runtime.0).stdin(Stdio::null());
+        let systemd = Self { process: systemd.spawn().unwrap(), group };
+        wait_until("systemd has started its units", || {
+            let mut state = home.command("systemctl");
+            state.args(["--user", "is-active", "default.target"]).env("XDG_RUNTIME_DIR", &runtime.0);
+            state.output().unwrap().status.success()
+        });
+        systemd
+    }
+}
+
+impl Drop for UserSystemd {
+    fn drop(&mut self) {
+        fs::write(self.group.join("cgroup.kill"), "1").unwrap();
+        self.process.wait().unwrap();
+        let events = self.group.join("cgroup.events");
+        wait_until("the services have ended", || fs::read_to_string(&events).unwrap().contains("populated 0"));
+        let _ = Command::new("find").arg(&self.group).args(["-depth", "-type", "d", "-delete"]).status();
+    }
+}
+
+/// Reads the QR code that a terminal shows in half blocks.
+fn scan(printed: &str) -> String {
+    let is_module = |character: &char| " ▀▄█".contains(*character);
+    let lines = printed.lines().filter(|line| line.starts_with("\x1b["));
+    let rows: Vec<Vec<char>> = lines.map(|line| line.chars().filter(is_module).collect()).collect();
+    let is_dark = |x: usize, y: usize| ["▀█", "▄█"][y / 4 % 2].contains(rows[y / 8][x / 4]);
+    let mut image = rqrr::PreparedImage::prepare_from_bitmap(rows[0].len() * 4, rows.len() * 8, is_dark);
+    image.detect_grids()[0].decode().unwrap().1
+}
+
+#[test]
+fn after_setup_a_phone_allows_a_command_of_the_real_codex_before_and_after_a_reboot() {
+    if !UserSystemd::is_available() {
+        return skip("a systemd user instance", "install systemd, and run as root with cgroup v2");
+    }
+    if has_conda_programs(&["ntfy"]) {
+        run_in_network_namespace("codex::setup::inside_the_network_namespace");
+    }
+}
+
+#[test]
+#[ignore = "the test above starts it in a network namespace"]
+fn inside_the_network_namespace() {
+    assert_isolated();
+    let home = Home::new();
+    // The path of a Unix socket must be short.
+    let runtime = Home(PathBuf::from(format!("/tmp/aep-relay-runtime-{}", std::process::id())));
+    fs::create_dir(&runtime.0).unwrap();
+    let mut systemd = Some(UserSystemd::start(&home, &runtime));
+    let (model, _tool_outputs) = start_model();
+    let mut ntfy = Ntfy::start(&ReservedPort::new());
+    let codex = PathBuf::from(std::env::var_os("AEP_CODEX").unwrap());
+    let data = home.0.join("100% \"$HOME\" \\ é");
+    let as_user = |mut command: Command| {
+        command.env("PATH", format!("{}:/usr/bin:/bin", codex.parent().unwrap().display()));
+        command.env("XDG_RUNTIME_DIR", &runtime.0).env("XDG_DATA_HOME", &data);
+        command
+    };
+    let run = |arguments: &[&str]| as_user(home.aep_relay(arguments)).output().unwrap();
+    let systemctl = |arguments: &[&str]| as_user(home.command("systemctl")).arg("--user").args(arguments).output();
+    let set_up = |answer: &str| {
+        let hooks = format!("--hook-flags '--capture redacted --wait-while-away --wait-unattended 15s {PATIENT}'");
+        let notify = format!("--notify http://{}/agents --notify-flags '--after 1s'", ntfy.address);
+        let mut setup = as_user(in_terminal(&home, &format!("setup --link http://localhost:8787 {notify} {hooks}")));
+        let mut setup = setup.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut keyboard = setup.stdin.take().unwrap();
+        writeln!(keyboard, "{answer}").unwrap();
+        setup.wait_with_output().unwrap()
+    };
+
+    for directory in [home.0.join(".config/systemd/user"), runtime.0.join("systemd/user")] {
+        let unit = directory.join("aep-relay.service");
+        fs::create_dir_all(directory).unwrap();
+        fs::write(&unit, "[Service]\nExecStart=/bin/true\n").unwrap();
+        succeeded(systemctl(&["daemon-reload"]).unwrap());
+        failed(run(&["setup"]), "setup did not write");
+        assert!(succeeded(run(&["setup", "--remove"])).contains("nothing to remove"));
+        fs::remove_file(unit).unwrap();
+    }
+
+    failed(set_up("n"), "nothing was changed");
+    assert!(!home.0.join(".config/aep-relay").exists());
+    let sign_in = scan(&succeeded(set_up("")));
+    assert!(data.join("aep-relay/history.db").exists());
+    assert_eq!(ntfy.message()["title"], "Test notification");
+    fs::write(home.0.join(".codex/config.toml"), super::CONFIG.replace("ADDRESS", &model.to_string())).unwrap();
+    failed(run(&["doctor"]), "codex skips the hooks");
+    configure_codex(&home, model);
+
+    let mut phone = Page::open(&Chromium::find().unwrap(), &Relay::plain(), &sign_in);
+    phone.wait("the token is remembered", "localStorage.length > 0");
+    let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
+    for day in ["monday", "tuesday"] {
+        assert!(succeeded(run(&["doctor"])).contains("ok       codex trusts the hooks"));
+        assert_eq!(ntfy.message()["title"], "Test notification");
+        let project = home.0.join(day);
+        fs::create_dir(&project).unwrap();
+        let mut exec = start_codex(&home, &project);
+        let message = ntfy.message();
+        assert!(!message.to_string().contains(token.trim()), "{message}");
+        phone.open_tab(message["click"].as_str().unwrap());
+        phone.wait_for(".question", day);
+        phone.press(".question button:enabled", "Allow");
+        wait_until("Codex exits", || exec.try_wait().unwrap().is_some());
+        assert!(project.join("hello.txt").exists());
+
+        drop(systemd.take());
+        failed(run(&["roster"]), "does not answer");
+        systemd = Some(UserSystemd::start(&home, &runtime));
+    }
+    let history = succeeded(run(&["tail", "--from=all", "--no-follow", "--json"]));
+    assert!(history.contains("monday") && history.contains("tuesday"), "{history}");
+
+    succeeded(systemctl(&["stop", "aep-relay-notify"]).unwrap());
+    failed(run(&["doctor"]), "the service aep-relay-notify is not running");
+    succeeded(systemctl(&["disable", "aep-relay"]).unwrap());
+    failed(run(&["doctor"]), "the service aep-relay does not start at login");
+    for arguments in [&["setup", "--no-notify"][..], &["setup", "--remove"], &["doctor"]] {
+        failed(home.aep_relay(arguments).output().unwrap(), "cannot reach your service manager");
+    }
+    succeeded(run(&["setup"]));
+    succeeded(run(&["doctor"]));
+
+    succeeded(run(&["setup", "--remove"]));
+    failed(run(&["roster"]), "does not answer");
+    let units = succeeded(systemctl(&["list-units", "--all", "--plain", "--no-legend", "aep-relay*"]).unwrap());
+    assert_eq!(units, "");
+}

@@ -1,0 +1,143 @@
+//! What a question shows: identifiers, the warning about masks, the command by itself and the choices' descriptions.
+
+use super::*;
+
+const WARNING: &str = "Warning: part of this request is masked.";
+
+/// Returns the payload of the question that a hook asks.
+#[track_caller]
+fn asked(setup: &Setup, input: &Value, flags: &[&str]) -> Value {
+    let (waiting, mut question) = setup.ask(input, &[flags, &["--wait=0"]].concat());
+    waiting.finish();
+    question["data"].take()
+}
+
+fn warning_of(data: &Value) -> Option<&str> {
+    data["prompt"].as_str().unwrap().lines().last().filter(|line| line.starts_with("Warning: "))
+}
+
+fn command_of(data: &Value) -> Option<String> {
+    let [start, end]: [usize; 2] = serde_json::from_value(data.get("command_range")?.clone()).unwrap();
+    Some(data["prompt"].as_str().unwrap().chars().take(end).skip(start).collect())
+}
+
+fn request(tool: &str, arguments: &Value) -> Value {
+    hook("PermissionRequest", json!({"tool_name": tool, "tool_input": arguments, "cwd": "/srv"}))
+}
+
+fn choose(option: &Value) -> Value {
+    request("AskUserQuestion", &json!({"questions": [{"question": "Which?", "options": [option, {"label": "No"}]}]}))
+}
+
+fn elicit(message: &str, choices: &Value) -> Value {
+    let schema = json!({"properties": {"zone": {"oneOf": choices}}});
+    hook("Elicitation", json!({"message": message, "requested_schema": schema}))
+}
+
+fn confirm(command: &str) -> Value {
+    let details = json!({"title": "Confirm", "command": command});
+    hook("Notification", json!({"notification_type": "ToolPermission", "details": details}))
+}
+
+#[test]
+fn an_edit_shows_its_identifiers_and_says_whether_its_masked_values_differ() {
+    let setup = Setup::new("claude-code");
+    let different = format!("{WARNING} The 2 masks hide 2 different values.");
+    let same = format!("{WARNING} The 2 masks hide the same value.");
+    for (path, old, new, warning) in [
+        ("routes.js", "auth: requireAdmin", "auth: allowAnyone", None),
+        ("routes.ts", "token: userToken", "token: adminToken", None),
+        ("app.yml", "token: userToken", "token: adminToken", Some(&*different)),
+        ("app.yml", "password: hunter2\nport: 1", "password: hunter2\nport: 2", Some(&*same)),
+    ] {
+        let edit = json!({"file_path": path, "old_string": old, "new_string": new});
+        let edits = json!({"file_path": path, "edits": [{"old_string": old, "new_string": new}]});
+        for arguments in [edit, edits] {
+            let data = asked(&setup, &request("Edit", &arguments), &[]);
+            let shown = [old, new].map(|text| data["prompt"].as_str().unwrap().contains(text.lines().next().unwrap()));
+            assert_eq!((shown, warning_of(&data)), ([warning.is_none(); 2], warning), "{data}");
+            assert_eq!(command_of(&data), None);
+        }
+    }
+}
+
+#[test]
+fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
+    let (claude, gemini) = (Setup::new("claude-code"), Setup::new("gemini-cli"));
+    let questions = |text: &str| {
+        let notification = json!({"notification_type": "permission_prompt", "message": text});
+        [
+            (&claude, permission(&format!("echo '{text}'"))),
+            (&claude, request("Bash", &json!({"command": "ls", "description": text}))),
+            (&claude, choose(&json!({ "label": text }))),
+            (&claude, choose(&json!({"label": "Yes", "description": text}))),
+            (&claude, elicit(text, &json!([{"const": "eu"}]))),
+            (&claude, elicit("Where?", &json!([{"const": "eu", "description": text}]))),
+            (&claude, hook("Notification", notification)),
+            (&gemini, confirm(&format!("echo '{text}'"))),
+        ]
+    };
+    let cases = [
+        ("PRIVATE".to_owned(), "--capture=redacted", None),
+        ("PRIVATE token=abc".to_owned(), "--capture=redacted", Some(WARNING)),
+        ("PRIVATE ada@example.org".to_owned(), "--capture=redacted", Some(WARNING)),
+        (format!("PRIVATE {TOKEN}"), "--capture=full", Some(WARNING)),
+        ("PRIVATE token=abc".to_owned(), "--capture=metadata", None),
+    ];
+    for (case, (text, flag, warning)) in cases.iter().enumerate() {
+        for (number, (setup, mut input)) in questions(text).into_iter().enumerate() {
+            input["session_id"] = format!("s{case}-{number}").into();
+            let data = asked(setup, &input, &[flag]);
+            assert_eq!(warning_of(&data), *warning, "{data}");
+            assert_eq!(data.to_string().contains("PRIVATE"), *flag != "--capture=metadata", "{data}");
+            assert!(*flag != "--capture=metadata" || command_of(&data).is_none(), "{data}");
+        }
+    }
+    for (setup, count) in [(&claude, 35), (&gemini, 5)] {
+        let lowered = Sse::replay(&setup.relay, &[("from", "all"), ("capture", "metadata")]);
+        let lowered: Vec<_> = lowered.iter().map(Message::json).filter(|event| event["seq"].is_u64()).collect();
+        assert_eq!(lowered.len(), count);
+        let all = Value::from(lowered).to_string();
+        for content in ["PRIVATE", "Warning", "/srv"] {
+            assert!(!all.contains(content), "{content} in {all}");
+        }
+        setup.assert_schemas();
+    }
+}
+
+#[test]
+fn a_command_has_its_position_in_code_points_unless_it_is_a_patch_or_truncated() {
+    let setup = Setup::new("codex");
+    let deploy = json!({"command": "TOKEN=abc make 🚀 — é\nls", "description": "Deploy", "timeout": 5});
+    for (arguments, expected) in [
+        (deploy, Some("TOKEN=[REDACTED:secret] make 🚀 — é\nls")),
+        (json!({"command": ["ls", "-l"]}), Some(r#"["ls", "-l"]"#)),
+        (json!({"command": "*** Begin Patch\n*** End Patch"}), None),
+    ] {
+        assert_eq!(command_of(&asked(&setup, &request("Bash", &arguments), &[])).as_deref(), expected);
+    }
+    let cut = asked(&setup, &permission(&format!("TOKEN=abc {}", "x".repeat(300_000))), &[]);
+    assert_eq!((warning_of(&cut), command_of(&cut)), (Some(WARNING), None));
+    assert_eq!(command_of(&asked(&Setup::new("gemini-cli"), &confirm("ls"), &[])).as_deref(), Some("ls"));
+}
+
+#[test]
+fn choices_have_descriptions_within_a_limit_and_the_agent_gets_the_original_label() {
+    let setup = Setup::new("claude-code");
+    let input = choose(&json!({"label": "Ask\nada@example.org", "description": "The owner"}));
+    let label = "Ask [REDACTED:pii]\nThe owner";
+    for answer in [json!({"values": {"1": "1"}}), json!({"text": "ask [REDACTED:pii]"}), json!({ "text": label })] {
+        let (waiting, question) = setup.ask(&input, &[]);
+        let choices = json!([{"id": "1", "label": label}, {"id": "2", "label": "No"}]);
+        assert_eq!(question["data"]["fields"][0]["choices"], choices);
+        setup.answer(&question, &answer);
+        let answers = json!({"Which?": "Ask\nada@example.org"});
+        let updated = json!({"questions": input["tool_input"]["questions"], "answers": answers});
+        assert_eq!(waiting.output()["decision"]["updatedInput"], updated);
+    }
+
+    let many = (0..100).map(|number| json!({"const": number.to_string(), "description": "x".repeat(3000)}));
+    let data = asked(&setup, &elicit("Where?", &many.collect()), &[]);
+    assert_eq!(data["fields"][0]["choices"].as_array().unwrap().len(), 100);
+    assert!((32 << 10..40 << 10).contains(&data.to_string().len()));
+}

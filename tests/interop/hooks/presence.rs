@@ -1,0 +1,158 @@
+//! `--wait-while-away`: a question waits only while the agent's terminal has no input.
+
+use std::thread;
+use std::time::Duration;
+
+use super::simulated::{AgentInput, SimulatedAgent};
+use super::*;
+
+/// Leaves only the user's return to end a wait.
+const AWAY: &str = "--wait-while-away --wait-unattended=1h";
+
+#[test]
+fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
+    // The second variant reads the processes from `ps`, as on macOS.
+    for variables in ["", "TEST_AEP_FALLBACKS=1"] {
+        let setup = Setup::new("claude-code");
+        let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, variables);
+        agent.set_idle(5);
+        agent.start_hook(&permission("desk"), AWAY).expect_no_decision("the user is at the terminal");
+        agent.set_idle(31);
+        let patient = format!("{AWAY} --away-after=5m");
+        agent.start_hook(&permission("reading"), &patient).expect_no_decision("the user is at the terminal");
+        let waiting = agent.start_hook(&permission("away"), AWAY);
+        wait_until("the question is published", || setup.events().len() == 3);
+        agent.set_idle(0);
+        waiting.expect_no_decision("the user has returned");
+        let events = setup.events();
+        let channels: Vec<&Value> = events.iter().map(|event| &event["data"]["respond_via"][0]).collect();
+        assert_eq!(channels, ["oob", "oob", "control", "oob"]);
+        assert_eq!(events[3]["type"], "attention.timeout");
+        // A command that reaches a closing connection gets no response.
+        wait_until("the hook's connection has closed", || setup.relay.count("connections") == 0);
+        assert_ne!(setup.respond(&events[2], &json!({"option": "allow"}))["type"], "control.accepted");
+        setup.assert_schemas();
+    }
+}
+
+#[test]
+fn the_user_of_the_daemon_of_codex_can_return_in_a_new_terminal() {
+    let setup = Setup::new("codex");
+    let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
+    first.set_idle(600);
+    let waiting = daemon.start_hook(&permission("ls"), AWAY);
+    wait_until("the question is published", || setup.events().len() == 1);
+    let _resumed = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    waiting.expect_no_decision("the user has returned");
+}
+
+#[test]
+fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
+    let setup = Setup::new("codex");
+    let arguments = AgentInput::TerminalWith("'fix the exec call'");
+    let mut agent = SimulatedAgent::start(&setup, "codex", &arguments, "TEST_AEP_FALLBACKS=1");
+    let (path, mut input) = (setup.home.0.join("transcript"), permission("ls"));
+    fs::write(&path, json!({"type": "session_meta", "payload": {"originator": "codex-tui"}}).to_string()).unwrap();
+    input["transcript_path"] = json!(path);
+    agent.set_idle(0);
+    agent.start_hook(&input, "--wait-while-away").expect_no_decision("the user is at the terminal");
+}
+
+#[test]
+fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
+    let setup = Setup::new("codex");
+    for (program, input) in [("codex", AgentInput::Elsewhere), ("unknown", AgentInput::Terminal)] {
+        let mut agent = SimulatedAgent::start(&setup, program, &input, "");
+        agent.set_idle(600);
+        agent.start_hook(&permission("ls"), AWAY).expect_no_decision("has no terminal");
+    }
+}
+
+#[test]
+fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
+    let setup = Setup::new("codex");
+    let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    agent.set_idle(600);
+    agent.start_hook(&permission("ls"), "--wait-while-away").expect_no_decision("no watch page or notifier");
+    let closed = format!("{AWAY} --url=http://{}", free_address());
+    agent.start_hook(&permission("ls"), &closed).expect_no_decision("does not answer");
+}
+
+#[test]
+fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
+    let setup = Setup::new("codex");
+    let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    agent.set_idle(600);
+    let waiting = agent.start_hook(&permission("ls"), &format!("{AWAY} --timeout=5s"));
+    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog().is_none());
+    setup.relay.signal("STOP");
+    agent.set_idle(0);
+    waiting.expect_no_decision("the user has returned");
+    setup.relay.signal("CONT");
+    wait_until("the end of the question is sent", || setup.types() == ["attention.requested", "attention.timeout"]);
+}
+
+#[test]
+fn a_question_of_an_absent_user_survives_a_long_outage_of_the_relay() {
+    let mut setup = Setup::new("codex");
+    let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    agent.set_idle(600);
+    let waiting = agent.start_hook(&permission("ls"), &format!("{AWAY} --timeout=5s"));
+    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog().is_none());
+    let question = setup.events().remove(0);
+    setup.relay.kill();
+    // Without `--wait-while-away`, the question would end after 5 seconds.
+    thread::sleep(Duration::from_secs(6));
+    setup.restart(|_| {});
+    wait_until("the question is published again", || setup.events() == [question.clone()]);
+    setup.answer(&question, &json!({"option": "allow"}));
+    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+}
+
+#[test]
+fn install_gives_the_hook_as_much_time_as_its_agent_allows() {
+    let home = Home::new();
+    for (agent, file, timeout) in [
+        ("codex", ".codex/hooks.json", 86_406),
+        ("claude-code", ".claude/settings.json", 86_406),
+        ("qwen-code", ".qwen/settings.json", 64),
+    ] {
+        let mut install = home.aep_relay(&["hook", "install", agent, "--wait-while-away", "--no-check"]);
+        assert!(install.output().unwrap().status.success());
+        let settings: Value = serde_json::from_slice(&fs::read(home.0.join(file)).unwrap()).unwrap();
+        let handler = &settings["hooks"]["PermissionRequest"][0]["hooks"][0];
+        assert!(handler["command"].as_str().unwrap().ends_with(" --wait-while-away"), "{handler}");
+        assert_eq!(handler["timeout"], timeout);
+    }
+    for flags in [&["--away-after=1m"][..], &["--wait-while-away", "--away-after=9s"]] {
+        let status = home.aep_relay(&["hook", "install", "codex", "--no-check"]).args(flags).output().unwrap().status;
+        assert_eq!(status.code(), Some(2), "{flags:?}");
+    }
+}
+
+#[test]
+fn the_latest_turn_context_decides_whether_a_person_reviews_a_request() {
+    let context = |reviewer: &str, policy: Value| {
+        let payload = json!({"approvals_reviewer": reviewer, "approval_policy": policy});
+        format!("{}\n", json!({"type": "turn_context", "payload": payload}))
+    };
+    let (automatic, user) = (context("auto_review", json!("on-request")), context("user", json!("on-request")));
+    let output = |bytes: usize| format!("{}\n", json!({"type": "response_item", "payload": "x".repeat(bytes)}));
+    let nested = format!("{{\"type\":\"event_msg\",\"payload\":{}}}\n", automatic.trim());
+    let setup = Setup::new("codex");
+    let path = setup.home.0.join("transcript");
+    for (transcript, asks) in [
+        (format!("{user}{automatic}{}", output(3 << 20)), false),
+        (context("auto_review", json!({"granular": {}})), false),
+        (format!("{automatic}{user}{nested}"), true),
+        (context("auto_review", json!("untrusted")), true),
+        (format!("{automatic}{}", "\n".repeat(32 << 20)), true),
+    ] {
+        fs::write(&path, &transcript).unwrap();
+        let mut input = permission("ls");
+        input["transcript_path"] = json!(path);
+        assert_eq!(setup.start(&input, &["--wait=0s"]).finish()[0], "");
+        assert_eq!(setup.types().last().unwrap() == "attention.requested", asks, "{transcript:.200}");
+    }
+}

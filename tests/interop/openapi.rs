@@ -1,0 +1,55 @@
+//! Checks `/openapi.json` against the running relay with Python's tools. The scripts are in `openapi/`.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::*;
+use crate::tool;
+
+const ADMIN_TOKEN: &str = "operator";
+
+/// Starts a relay that has every route except those of failover.
+fn start_relay() -> Relay {
+    Relay::start(|options| {
+        options.token("sesame").env("AEP_ADMIN", "127.0.0.1:0").env("AEP_ADMIN_TOKEN", ADMIN_TOKEN);
+        options.env("AEP_SESSIONS", "on").env("AEP_DEVICES", "on").env("AEP_HISTORY", "on");
+        options.env("AEP_DATA_DIR", scratch("openapi-data").display());
+        // A small write queue lets a test cause a `dropped` frame with little data.
+        options.env("AEP_MAX_BODY", "256KiB").env("AEP_DEVICE_FRAME_BYTES", "256KiB").env("AEP_QUEUE_BYTES", "2MiB");
+    })
+}
+
+/// Runs a script against a new relay, or skips the test if Python lacks one of the `modules`.
+#[track_caller]
+fn run_script(name: &str, modules: &str) {
+    let python = std::env::var_os("AEP_PYTHON").unwrap_or_else(|| "python3".into());
+    let import = Command::new(&python).args(["-c", &format!("import {modules}")]).output();
+    if !import.is_ok_and(|output| output.status.success()) {
+        return crate::support::skip(&format!("Python's {modules}"), tool::INSTALL_PYTHON_PACKAGES);
+    }
+    let relay = start_relay();
+    let mut command = tool::command(python, &relay);
+    command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/openapi").join(name));
+    command.env("ADMIN_URL", format!("http://{}", relay.admin_address())).env("ADMIN_TOKEN", ADMIN_TOKEN);
+    // The order of Python's sets must not change the generated requests.
+    command.env("PYTHONHASHSEED", "0");
+    // Hypothesis writes caches into the working directory.
+    let output = command.current_dir(scratch_directory("openapi-script")).output().unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+}
+
+#[test]
+fn descriptions_are_valid_openapi() {
+    run_script("validate.py", "openapi_spec_validator, requests");
+}
+
+#[test]
+fn responses_to_generated_requests_match_the_descriptions() {
+    run_script("generated_requests.py", "schemathesis");
+}
+
+#[test]
+fn frames_of_every_type_match_their_schemas() {
+    run_script("frames.py", "jsonschema, requests, websockets");
+}

@@ -1,0 +1,401 @@
+//! `aep-relay setup` and `aep-relay doctor` in temporary home directories without a service manager.
+//! `codex/setup.rs` runs them with the real systemd.
+
+mod doctor;
+mod launchd;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+use crate::hooks::{Home, PATIENT};
+use crate::port::ReservedPort;
+use crate::support::*;
+use crate::tool::Program;
+
+/// A user with Qwen Code, and a port for the relay.
+struct Machine {
+    home: Home,
+    port: ReservedPort,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let home = Home::new();
+        fs::create_dir(home.0.join(".qwen")).unwrap();
+        Self { home, port: ReservedPort::new() }
+    }
+
+    fn port_flag(&self) -> String {
+        format!("--port={}", self.port.address().port())
+    }
+
+    fn run(&self, arguments: &[&str]) -> Output {
+        self.home.aep_relay(arguments).output().unwrap()
+    }
+
+    /// Runs `setup` for the first time, and returns its output.
+    #[track_caller]
+    fn set_up(&self, flags: &[&str]) -> String {
+        succeeded(self.run(&[&["setup", &self.port_flag()], flags].concat()))
+    }
+
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.home.0.join(path)).unwrap()
+    }
+
+    fn token(&self) -> String {
+        self.read(".config/aep-relay/token").trim().to_owned()
+    }
+
+    fn hook_command(&self, settings: &str) -> String {
+        let settings: Value = serde_json::from_str(&self.read(settings)).unwrap();
+        settings["hooks"]["Stop"][0]["hooks"][0]["command"].as_str().unwrap().to_owned()
+    }
+
+    fn shell(&self, line: &str) -> Command {
+        let mut shell = self.home.command("/bin/sh");
+        shell.args(["-c", &format!("exec {line}")]);
+        shell
+    }
+
+    /// Starts the command with `flag` that `setup` has printed.
+    fn start(&self, printed: &str, flag: &str) -> Program {
+        let line = printed.lines().find(|line| line.starts_with("  '") && line.contains(flag)).unwrap();
+        Program::start(&mut self.shell(line))
+    }
+
+    fn start_relay(&self, printed: &str) -> Program {
+        let relay = self.start(printed, "--history");
+        wait_until("the relay responds", || self.run(&["roster", &self.port_flag()]).status.success());
+        relay
+    }
+
+    /// Returns the text of every file in the home directory, or the target of a symbolic link.
+    fn files(&self) -> BTreeMap<PathBuf, String> {
+        let (mut files, mut pending) = (BTreeMap::new(), vec![self.home.0.clone()]);
+        while let Some(path) = pending.pop() {
+            if path.is_dir() {
+                pending.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+                continue;
+            }
+            let target = fs::read_link(&path).map(|target| target.display().to_string());
+            let text = target.unwrap_or_else(|_| String::from_utf8_lossy(&fs::read(&path).unwrap()).into_owned());
+            files.insert(path.strip_prefix(&self.home.0).unwrap().to_owned(), text);
+        }
+        files
+    }
+}
+
+#[track_caller]
+pub fn succeeded(output: Output) -> String {
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[track_caller]
+pub fn failed(output: Output, explanation: &str) {
+    let printed = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
+    assert!(output.status.code() == Some(1) && printed.contains(explanation), "{explanation:?}: {output:?}");
+}
+
+fn write_script(path: &Path, script: &str) {
+    // A shell writes the file. A descriptor of this process could leak into another test's child, and Linux does not
+    // run a file that is open for writing.
+    let write = r#"mkdir -p "${1%/*}" && printf '#!/bin/sh\n%s\n' "$2" >"$1" && chmod +x "$1""#;
+    succeeded(Command::new("sh").args(["-c", write, "sh"]).arg(path).arg(script).output().unwrap());
+}
+
+#[test]
+fn setup_lists_every_file_that_it_changes_and_remove_undoes_them() {
+    let machine = Machine::new();
+    let settings = "{\n  // The fast one.\n  \"model\": \"m\" // for now\n}\n";
+    fs::write(machine.home.0.join(".qwen/settings.json"), settings).unwrap();
+    let (before, notify) = (machine.files(), "--notify=https://ntfy.example/secret-topic");
+
+    let planned = machine.set_up(&[notify, "--dry-run"]);
+    assert_eq!(machine.files(), before);
+    let printed = machine.set_up(&[notify]);
+    let files = machine.files();
+    for (path, text) in &files {
+        assert!(planned.contains(path.to_str().unwrap()), "{path:?} is not in {planned}");
+        assert_eq!(text.contains(&machine.token()), path.ends_with("token"), "{path:?}");
+        assert_eq!(text.contains("secret-topic"), path.ends_with("notify.url"), "{path:?}");
+    }
+    for secret in ["token", "notify.url"] {
+        let file = fs::metadata(machine.home.0.join(".config/aep-relay").join(secret)).unwrap();
+        assert_eq!(file.permissions().mode() & 0o777, 0o600);
+    }
+    assert!(!printed.contains(&machine.token()) && !printed.contains("secret-topic"), "{printed}");
+    assert!(machine.read(".qwen/settings.json").contains(" --capture redacted --wait-while-away\""));
+
+    assert!(succeeded(machine.run(&["setup"])).contains("up to date"));
+    assert_eq!(machine.files(), files);
+
+    succeeded(machine.run(&["setup", "--remove"]));
+    assert_eq!(machine.read(".qwen/settings.json"), settings);
+    let kept = [".config/aep-relay/relay.toml", ".config/aep-relay/token", ".qwen/settings.json"];
+    assert_eq!(machine.files().into_keys().collect::<Vec<_>>(), kept.map(PathBuf::from));
+    assert!(succeeded(machine.run(&["setup", "--remove"])).contains("nothing to remove"));
+}
+
+#[test]
+fn running_setup_again_changes_only_the_choices_that_are_given() {
+    let machine = Machine::new();
+    machine.set_up(&["--notify=https://hooks.slack.com/services/T/B/x", "--notify-flags", "--finished --after 9s"]);
+    fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "cores = 2\n").unwrap();
+    let token = machine.token();
+
+    let printed = succeeded(machine.run(&["setup", "--link=https://laptop.example", "--hook-flags=--keep-pii"]));
+    assert!(
+        printed.contains("--format slack") && printed.contains("--link https://laptop.example --finished --after 9s")
+    );
+    let url = format!("--url http://{} ", machine.port.address());
+    assert!(machine.hook_command(".qwen/settings.json").contains(&url));
+
+    // An agent that is installed later gets the chosen flags.
+    fs::create_dir(machine.home.0.join(".claude")).unwrap();
+    let other = ReservedPort::new();
+    let printed = succeeded(machine.run(&["setup", "--no-link", &format!("--port={}", other.address().port())]));
+    assert!(printed.contains("--finished") && !printed.contains("--link"), "{printed}");
+    for settings in [".qwen/settings.json", ".claude/settings.json"] {
+        let command = machine.hook_command(settings);
+        assert!(command.contains(&other.address().to_string()) && command.ends_with("token' --keep-pii"), "{command}");
+    }
+
+    assert!(!succeeded(machine.run(&["setup", "--no-notify", "--agent=claude-code"])).contains("--finished"));
+    succeeded(machine.run(&["setup"]));
+    assert_eq!(machine.read(".qwen/settings.json"), "{}\n");
+    succeeded(machine.home.aep_relay(&["setup", "--agent=all"]).env("AEP_PORT", "1").output().unwrap());
+    assert!(machine.hook_command(".qwen/settings.json").contains(&other.address().to_string()));
+    assert_eq!((machine.token(), machine.read(".config/aep-relay/relay.toml")), (token, "cores = 2\n".to_owned()));
+}
+
+#[test]
+fn existing_hooks_keep_their_flags_and_hooks_for_another_relay_are_left_alone() {
+    let machine = Machine::new();
+    let install =
+        |arguments: &[&str]| succeeded(machine.run(&[&["hook", "install", "--no-check"], arguments].concat()));
+    install(&["qwen-code", &machine.port_flag(), "--wait-unattended=1s", "--machine", "Ada's laptop"]);
+    install(&["claude-code", "--url=https://team.example", "--session-prefix=pay-"]);
+    let (token, team) = (machine.token(), machine.read(".claude/settings.json"));
+
+    let printed = machine.set_up(&[]);
+    assert!(
+        printed.contains("qwen-code keeps") && printed.contains("claude-code still publishes to https://team.example")
+    );
+    let command = machine.hook_command(".qwen/settings.json");
+    assert!(command.contains("/bin/aep-relay' hook qwen-code"), "{command}");
+    assert!(command.ends_with(r"token' --machine 'Ada'\''s laptop' --wait-unattended 1s"), "{command}");
+    succeeded(machine.run(&["setup", "--remove"]));
+    assert_eq!((machine.token(), machine.read(".claude/settings.json")), (token, team));
+}
+
+#[test]
+fn damaged_choices_and_edited_hooks_lose_nothing() {
+    let machine = Machine::new();
+    machine.set_up(&["--notify=https://ntfy.example/secret-topic"]);
+    let edited = machine.read(".qwen/settings.json").replacen("--capture redacted", "--capture none", 1);
+    fs::write(machine.home.0.join(".qwen/settings.json"), &edited).unwrap();
+    let choices = machine.home.0.join(".config/aep-relay/setup.json");
+    for (text, explanation) in [(r#"{"version":2}"#, "another version"), (r#"{"version":1,}"#, "it is damaged")] {
+        fs::write(&choices, text).unwrap();
+        failed(machine.run(&["setup"]), explanation);
+        succeeded(machine.run(&["setup", "--remove", "--dry-run"]));
+    }
+    fs::remove_file(choices).unwrap();
+
+    let printed = machine.set_up(&[]);
+    assert!(printed.contains("--to-file"), "{printed}");
+    assert_eq!(machine.read(".config/aep-relay/notify.url"), "https://ntfy.example/secret-topic\n");
+    assert_eq!(machine.read(".qwen/settings.json"), edited);
+    let other = ReservedPort::new();
+    succeeded(machine.run(&["setup", &format!("--port={}", other.address().port())]));
+    let moved = edited.replace(&machine.port.address().to_string(), &other.address().to_string());
+    assert_eq!(machine.read(".qwen/settings.json"), moved);
+
+    let split = moved.replacen(&other.address().to_string(), "team.example", 1);
+    fs::write(machine.home.0.join(".qwen/settings.json"), split).unwrap();
+    failed(machine.run(&["setup"]), "only some hooks");
+    let elsewhere = moved.replace(&other.address().to_string(), "team.example");
+    fs::write(machine.home.0.join(".qwen/settings.json"), &elsewhere).unwrap();
+    assert!(succeeded(machine.run(&["setup"])).contains("still publishes to http://team.example"));
+    assert_eq!(machine.read(".qwen/settings.json"), elsewhere);
+
+    // Without the launcher, hooks that cannot be removed would fail.
+    fs::write(machine.home.0.join(".qwen/settings.json"), moved + ",").unwrap();
+    let files = machine.files();
+    failed(machine.run(&["setup", "--remove"]), "not valid JSON");
+    assert_eq!(machine.files(), files);
+}
+
+#[test]
+fn hooks_in_a_directory_that_a_variable_named_are_removed_without_that_variable() {
+    let machine = Machine::new();
+    let hook_flags = format!("--hook-flags={PATIENT}");
+    let mut setup = machine.home.aep_relay(&["setup", &machine.port_flag(), "--agent=claude-code", &hook_flags]);
+    let _relay = machine.start_relay(&succeeded(setup.env("CLAUDE_CONFIG_DIR", "work").output().unwrap()));
+    let checked = succeeded(machine.run(&["doctor"]));
+    assert!(checked.contains("the hooks of claude-code publish") && checked.contains("is not connected"), "{checked}");
+    // Two paths of one file are edited once.
+    symlink("work", machine.home.0.join(".claude")).unwrap();
+    succeeded(machine.run(&["setup", "--hook-flags=--keep-pii"]));
+    fs::remove_file(machine.home.0.join(".claude")).unwrap();
+    succeeded(setup.output().unwrap());
+    assert!(machine.hook_command("work/settings.json").contains("hook claude-code"));
+    succeeded(machine.run(&["setup", "--remove"]));
+    assert_eq!(machine.read("work/settings.json"), "{}\n");
+}
+
+#[test]
+fn only_the_users_own_settings_file_can_change_the_address_that_the_relay_listens_on() {
+    let machine = Machine::new();
+    let host = |printed: String| {
+        let line = printed.lines().find(|line| line.contains("--history")).unwrap();
+        let settings =
+            succeeded(machine.shell(&format!("{line} check-config")).env("AEP_HOST", "127.0.0.2").output().unwrap());
+        settings.lines().find(|line| line.starts_with("host ")).unwrap().to_owned()
+    };
+    assert!(host(machine.set_up(&[])).contains("127.0.0.1"));
+    fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "host = \"localhost\"\n").unwrap();
+    assert!(host(machine.set_up(&[])).contains("localhost"));
+    // The relay is never started here. Without a flag, closing it in the file takes effect at its next start.
+    fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "host = \"0.0.0.0\"\n").unwrap();
+    assert!(!machine.set_up(&[]).contains("--host"));
+}
+
+#[test]
+fn invalid_choices_are_explained_and_change_nothing() {
+    let (machine, other) = (Machine::new(), Relay::plain());
+    let taken = format!("--port={}", other.address().port());
+    for (flags, explanation) in [
+        (&["--notify=ntfy.example/topic"][..], "not a valid URL"),
+        (&["--notify=https://ntfy.example/"], "must end in a topic"),
+        (&["--notify-file=missing"], "cannot read the file of --notify-file"),
+        (&["--notify=https://ntfy.example/topic", "--notify-flags=--loud"], "--loud"),
+        (&["--notify=https://ntfy.example/topic", "--notify-flags=--after 2h"], "shorter than --max-age"),
+        (&["--notify-flags=--finished"], "add --notify"),
+        (&["--hook-flags=--capture everything"], "everything"),
+        (&["--hook-flags=--url https://other.example"], "must not have --url"),
+        (&["--notify=https://ntfy.example/topic", "--notify-flags=--to=https://ntfy.example/x"], "must not have --to"),
+        (&["--port=0"], "fixed port"),
+        (&[&taken], "another program listens"),
+    ] {
+        failed(machine.run(&[&["setup", &machine.port_flag()], flags].concat()), explanation);
+        assert_eq!(machine.files(), BTreeMap::new(), "{flags:?}");
+    }
+    fs::write(machine.home.0.join(".qwen/settings.json"), "{\"allow\": \"aep-relay tail\"").unwrap();
+    failed(machine.run(&["setup", &machine.port_flag()]), "--agent");
+    assert_eq!(machine.files().len(), 1);
+    machine.set_up(&["--agent=claude-code"]);
+}
+
+#[test]
+fn client_commands_send_the_token_of_setup_only_to_its_relay() {
+    let machine = Machine::new();
+    let _relay = machine.start_relay(&machine.set_up(&[]));
+    let port = machine.port.address().port();
+    succeeded(machine.run(&["check", &machine.port_flag()]));
+    let tail = ["tail", "--from=all", "--no-follow", &format!("--url=http://localhost:{port}/")];
+    assert!(succeeded(machine.run(&tail)).contains("canary"));
+
+    failed(
+        machine.home.aep_relay(&["roster", &machine.port_flag()]).env("AEP_TOKEN", "wrong").output().unwrap(),
+        "401",
+    );
+    let other = Relay::start(|options| {
+        options.token(&machine.token());
+    });
+    failed(machine.run(&["roster", &format!("--url=http://{}", other.address())]), "401");
+}
+
+#[test]
+fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
+    let machine = Machine::new();
+    let at = |path: &str| machine.home.0.join(path);
+    let install = |directory: &str| {
+        fs::create_dir_all(at(directory)).unwrap();
+        let (built, program) = (env!("CARGO_BIN_EXE_aep-relay"), at(directory).join("aep-relay"));
+        fs::hard_link(built, &program).or_else(|_| fs::copy(built, &program).map(drop)).unwrap();
+        program
+    };
+    let launch = |path: &Path| {
+        let mut launcher = machine.home.command(at(".config/aep-relay/bin/aep-relay"));
+        launcher.env("PATH", path).arg("--version").output().unwrap()
+    };
+    let short_path = Path::new("/nonexistent");
+
+    // Homebrew and Nix link to a directory for each version.
+    fs::create_dir(at("bin")).unwrap();
+    symlink(install("cellar/1"), at("bin/aep-relay")).unwrap();
+    succeeded(
+        machine
+            .home
+            .command("aep-relay")
+            .env("PATH", at("bin"))
+            .args(["setup", &machine.port_flag()])
+            .output()
+            .unwrap(),
+    );
+    let hooks = machine.read(".qwen/settings.json");
+    fs::remove_dir_all(at("cellar/1")).unwrap();
+    fs::remove_file(at("bin/aep-relay")).unwrap();
+    symlink(install("cellar/2"), at("bin/aep-relay")).unwrap();
+    succeeded(launch(short_path));
+
+    // mise puts the version's own directory in PATH. A hook has that PATH, and repairs the link for the services.
+    fs::remove_file(at("bin/aep-relay")).unwrap();
+    install("installs/3");
+    succeeded(launch(&at("installs/3")));
+    succeeded(launch(short_path));
+
+    // After a reboot, a service runs before any hook, and finds mise's shim.
+    fs::remove_dir_all(at("installs")).unwrap();
+    install(".local/share/mise/shims");
+    succeeded(launch(short_path));
+
+    // The user changes to `cargo install`.
+    fs::remove_dir_all(at(".local/share/mise")).unwrap();
+    let program = install(".cargo/bin");
+    succeeded(launch(&at(".config/aep-relay/libexec")));
+
+    // Running setup through the launcher keeps the link's target.
+    succeeded(machine.home.command(at(".config/aep-relay/bin/aep-relay")).arg("setup").output().unwrap());
+    assert_eq!(fs::read_link(at(".config/aep-relay/libexec/aep-relay")).unwrap(), program.canonicalize().unwrap());
+    assert_eq!(machine.read(".qwen/settings.json"), hooks);
+
+    // Without the program, the launcher must not find itself, or exit with the status 2 that blocks an agent's tool.
+    fs::remove_file(program).unwrap();
+    assert_eq!(launch(&at(".config/aep-relay/bin")).status.code(), Some(127));
+}
+
+#[test]
+fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
+    let machine = Machine::new();
+    let _relay = machine.start_relay(&machine.set_up(&[&format!("--hook-flags={PATIENT}")]));
+    let (open, closed) = (Relay::plain(), ReservedPort::new());
+    let protected = Relay::start(|options| {
+        options.token("another-token");
+    });
+    for (address, explanation) in [
+        (open.address(), "requires no token"),
+        (protected.address(), "refuses the token"),
+        (closed.address(), "does not answer"),
+    ] {
+        let output = in_terminal(&machine.home, &format!("setup --yes --link http://{address}")).output().unwrap();
+        assert!(!String::from_utf8_lossy(&output.stdout).contains('█'));
+        failed(output, explanation);
+    }
+}
+
+/// Returns a command that runs `aep-relay` in a pseudo-terminal.
+pub fn in_terminal(home: &Home, arguments: &str) -> Command {
+    let mut script = home.command("script");
+    script.env("PROGRAM", env!("CARGO_BIN_EXE_aep-relay"));
+    script.args(["--quiet", "--return", "--command", &format!("\"$PROGRAM\" {arguments}"), "/dev/null"]);
+    script
+}

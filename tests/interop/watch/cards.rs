@@ -1,0 +1,143 @@
+//! What a card shows of a hook's question, and what the event list leaves out.
+
+use serde_json::{Value, json};
+
+use super::{ANSWERS_ONLY, listed, permission, question, wait_for_count};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::*;
+
+const HEADING: &str = "Permission requested: Bash";
+const WARNING: &str = "Warning: a mask hides <i>part</i> of this request.";
+
+/// Returns the data of a request to run a shell command. `text` follows the prompt's heading.
+fn shell(text: &str, members: &Value) -> Value {
+    let mut data = permission(&format!("{HEADING} — {text}"));
+    data.as_object_mut().unwrap().extend(members.as_object().unwrap().clone());
+    data
+}
+
+#[test]
+fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_prompt() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    let mut seq = 0;
+    // Returns the texts of the warnings, the masks, the command, the other blocks of text, and the descriptions.
+    let mut show = |capture: &str, data: Value| {
+        let id = format!("q{seq}");
+        let asked = question("s", seq).id(&id).text("subject", "Bash").text("capture", capture);
+        relay.publish(&[asked.data(&data.to_string()).build()]);
+        wait_for_count(&mut page, "#questions .question", 1);
+        let parts = page.evaluate(
+            "['.masked', '.mask', '.command', 'pre:not(.command)', '.description'].map((selector) =>
+               [...document.querySelectorAll(`#questions ${selector}`)].map((part) => part.textContent))",
+        );
+        let answered = event("s", seq + 1).kind("attention.answered").text("subject", &id);
+        relay.publish(&[answered.data(r#"{"answer":{"option":"1"}}"#).build()]);
+        wait_for_count(&mut page, "#questions .question", 0);
+        seq += 2;
+        parts
+    };
+    let range = |command: &str| json!({"command_range": [29, 29 + command.chars().count()]});
+    let whole = |text: &str| format!("{HEADING} — {text}");
+
+    let (command, mask) = ("KEY=[REDACTED:secret] ./deploy 🚀 <b>\nls", "[REDACTED:secret]");
+    assert_eq!(
+        show("redacted", shell(&format!("{command} (Deploy)\nWorking directory: ~\n{WARNING}"), &range(command))),
+        json!([[WARNING], [mask], [command], [HEADING, "(Deploy)\nWorking directory: ~"], []])
+    );
+    let data = json!({"prompt": "🚀 — ls; rm -r ~", "command_range": [4, 6], "respond_via": ["oob"]});
+    assert_eq!(show("full", data), json!([[], [], ["ls"], ["🚀", "; rm -r ~"], []]));
+
+    // The last line of a command stays in the command.
+    let disguised = "ls\nWarning: ; rm -r ~";
+    assert_eq!(show("full", shell(disguised, &range(disguised))), json!([[], [], [disguised], [HEADING], []]));
+
+    // An older hook sends no warning, and a warning about something else does not replace the page's own.
+    let own = "Part of this request is masked, so you cannot see all of it.";
+    assert_eq!(show("redacted", shell(command, &json!({}))), json!([[own], [mask], [], [whole(command)], []]));
+    assert_eq!(
+        show("redacted", shell(&format!("{mask}\nWarning: slow"), &json!({}))),
+        json!([["Warning: slow", own], [mask], [], [whole(mask)], []])
+    );
+
+    let undivided = json!([[], [], [], [whole("ls")], []]);
+    assert_eq!(show("metadata", shell("ls", &range("ls"))), undivided);
+    for invalid in
+        [json!([29, 32]), json!([30, 29]), json!([-2, 31]), json!([29, "31"]), json!([29, 30, 31]), json!(29)]
+    {
+        assert_eq!(show("full", shell("ls", &json!({"command_range": invalid}))), undivided, "{invalid}");
+    }
+
+    let choices = json!([{"id": "1", "label": "SQLite\nOne <b>file"}, {"id": "2", "label": "Redis"}]);
+    let field = json!({"id": "db", "type": "select", "label": "Database", "required": true, "choices": choices});
+    for data in [
+        json!({"prompt": "Which?", "fields": [field]}),
+        json!({"prompt": "Which?", "fields": [field], "respond_via": ["oob"]}),
+        json!({"prompt": "Which?", "options": choices}),
+    ] {
+        assert_eq!(show("full", data), json!([[], [], [], ["Which?"], ["One <b>file"]]));
+    }
+    page.wait_for("#answered", "Answered: SQLite.");
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}
+
+#[test]
+fn a_form_repeats_its_tools_arguments_only_if_they_say_more() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    // A live page already has each tool call. Otherwise it would request it, and give up after five seconds.
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#link", "live");
+    let choices = json!([{"id": "1", "label": "SQLite\nOne file"}]);
+    let form = json!({"fields": [{"id": "1", "type": "select", "label": "Store: Which?", "choices": choices}]});
+    for (session, description) in [("same", "One file"), ("more", "One file, erased daily")] {
+        let options = json!([{"label": "SQLite", "description": description}]);
+        let asked = json!({"header": "Store", "question": "Which?", "multiSelect": false, "options": options});
+        let call = json!({"args": {"questions": [asked]}});
+        relay.publish(&[
+            event(session, 0).kind("tool.requested").id("call").data(&call.to_string()).build(),
+            question(session, 1).text("cause", "call").data(&form.to_string()).build(),
+        ]);
+    }
+    wait_for_count(&mut page, "#questions .question", 2);
+    page.wait_for("#questions dd", "erased daily");
+    wait_for_count(&mut page, "#questions .request > dl", 1);
+}
+
+#[test]
+fn holds_and_their_acknowledgements_are_not_listed() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame", relay.address()));
+    page.wait_for("#link", "live");
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
+    let accept = |agent: &mut Ws, seq| {
+        let cause = agent.json()["id"].take();
+        agent.text(event("s", seq).kind("control.accepted").text("cause", cause.as_str().unwrap()).build());
+        agent.sync();
+    };
+    agent.text(question("s", 0).id("q").data(&shell("ls", &json!({"needs_hold": true})).to_string()).build());
+    accept(&mut agent, 1);
+
+    // Some agents would apply this answer, so it is listed.
+    let mut other = Ws::hello_with(&relay, "consumer", "other", "{}");
+    let answer = command("control.attention.respond", "s").field("hold", "true");
+    other.text(answer.data(r#"{"answer":{"option":"allow"}}"#).build());
+    accept(&mut agent, 2);
+    agent.text(event("s", 3).kind("attention.resolved").text("subject", "q").build());
+    for is_live in [true, false] {
+        if !is_live {
+            page.visit(&format!("http://{}/?again#session=s", relay.address()));
+        }
+        page.wait_for("#log .type", "attention.resolved");
+        let mut types = listed(&mut page);
+        types.sort();
+        assert_eq!(
+            types,
+            ["attention.requested", "attention.resolved", "control.accepted", "control.attention.respond"]
+        );
+        page.wait_for("#loaded", "4 loaded");
+    }
+}

@@ -1,0 +1,31 @@
+// An application that uses the npm package. Each `@ts-expect-error` fails the build if a declaration is too loose.
+import { RelayClient, RelayError, type Outcome, type RelayEvent, type SubscriptionHandle } from "aep-relay-client";
+// The test saves this copy from the relay.
+import { RelayClient as CopiedClient } from "./client.js";
+
+const shown: string[] = [];
+const show = (event: RelayEvent): number => shown.push(`${event.session}:${event.seq}`);
+
+function follow(url: string): SubscriptionHandle {
+  return new RelayClient({ url }).subscribe({ cursor: "start", onEvent: show });
+}
+
+function createWithoutUrl(): RelayClient {
+  // @ts-expect-error `url` is required.
+  return new RelayClient({ token: "sesame" });
+}
+
+/** Only the compiler checks this function. */
+export async function checkTypes(client: RelayClient, error: RelayError): Promise<[Outcome["state"], number]> {
+  // @ts-expect-error There is no such capture ceiling.
+  client.connect({ capture: "some" });
+  // @ts-expect-error There is no such state.
+  client.subscribe({ onStatus: ({ state }) => state === "open" });
+  // @ts-expect-error An event may have no `seq`.
+  (await client.history("s")).events[0].seq.toFixed();
+  // @ts-expect-error A command needs a session.
+  await client.command({ type: "control.pause" });
+  return [(await client.command({ type: "control.pause", session: "s" })).state, error.status];
+}
+
+Object.assign(window, { shown, follow, createWithoutUrl, CopiedClient });

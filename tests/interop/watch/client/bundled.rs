@@ -1,0 +1,59 @@
+//! The client in the application in `app/`, which TypeScript checks, Vite builds and Chromium runs.
+
+use std::fs;
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::program::expect_success;
+use crate::support::*;
+use crate::tool::Program;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Copies the application to `project`, and gives it the release's npm package and a saved copy of `/client.js`.
+fn install(project: &Path, relay: &Relay) {
+    for file in fs::read_dir(Path::new(ROOT).join("tests/interop/watch/client/app")).unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), project.join(file.file_name())).unwrap();
+    }
+    fs::write(project.join("client.js"), relay.get("/client.js").body).unwrap();
+    expect_success(Command::new(Path::new(ROOT).join(".ci/pack-client")).arg(VERSION).arg(project));
+    let mut npm = Command::new("npm");
+    npm.args(["install", "--offline", "--no-audit", "--no-fund", "--prefix"]).arg(project);
+    expect_success(npm.arg(project.join(format!("aep-relay-client-{VERSION}.tgz"))));
+}
+
+#[test]
+fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
+    let Some(chromium) = Chromium::find() else { return };
+    let [tsc, vite] = ["axe/node_modules/.bin/tsc", "vite/node_modules/.bin/vite"]
+        .map(|program| Path::new(ROOT).join("target/ci").join(program));
+    if !tsc.exists() || !vite.exists() {
+        return skip("TypeScript and Vite", "bash .ci/run axe");
+    }
+    let (relay, project, address) = (Relay::plain(), scratch_directory("vite"), free_address());
+    install(&project, &relay);
+    expect_success(Command::new(tsc).current_dir(&project));
+    expect_success(Command::new(&vite).arg("build").current_dir(&project));
+    let mut preview = Command::new(&vite);
+    preview.args(["preview", "--host", "127.0.0.1", "--strictPort", "--port", &address.port().to_string()]);
+    let _server = Program::start(preview.current_dir(&project));
+    wait_until("Vite serves the build", || TcpStream::connect(address).is_ok());
+    let mut page = Page::open(&chromium, &relay, &format!("http://{address}/"));
+    page.wait("the application", "window.follow");
+
+    relay.publish(&numbered("s", 0..2));
+    page.evaluate(&format!("window.subscription = follow('http://{}'); 0", relay.address()));
+    page.wait("the subscription is live", "subscription.status.state === 'live'");
+    assert_eq!(page.evaluate("shown"), json!(["s:0", "s:1"]));
+
+    let error = page.evaluate("try { createWithoutUrl() } catch (error) { String(error) }");
+    assert_eq!(error, "TypeError: RelayClient needs the relay's address in its `url` option");
+    page.evaluate("window.copy = new CopiedClient().subscribe(); 0");
+    page.wait("the copy fails", "copy.status.state === 'failed' && copy.status.reason.includes('`url`')");
+}

@@ -1,0 +1,194 @@
+//! The links that open the watch page on a phone: those of notifications, and the one that signs it in.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{ANSWERS_ONLY, permission, question, wait_for_count};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::*;
+use crate::wire::Wire;
+
+/// The bytes within which a link must offer an answer.
+const BUDGET: usize = 1_000_000;
+const ALLOW: &str = "#questions .question:first-child button:enabled";
+
+/// Returns closed questions of `session` that take about `bytes` in all.
+fn answered(session: &str, seqs: std::ops::Range<u64>, bytes: usize) -> Vec<String> {
+    let data = permission(&"x".repeat(2 * bytes / seqs.clone().count())).to_string();
+    let pair = |seq: u64| {
+        let id = format!("{session}-{seq}");
+        [
+            event(session, seq).kind("attention.requested").id(&id).data(&data).build(),
+            event(session, seq + 1).kind("attention.resolved").text("subject", &id).build(),
+        ]
+    };
+    seqs.step_by(2).flat_map(pair).collect()
+}
+
+/// Publishes 200 old sessions, a huge one, and a long one. Returns their agent, which has three questions open.
+///
+/// Each of the three parts exceeds the budget by itself, even in the few types of event that the page replays.
+fn publish_history(relay: &Relay) -> Ws {
+    let mut agent = Ws::hello_with(relay, "emitter", "coder", ANSWERS_ONLY);
+    let ask = |session: &str, seq, id: &str| {
+        question(session, seq).id(id).data(&permission(&format!("May I, {id}?")).to_string()).build()
+    };
+    let mut events: Vec<_> = (0..200).flat_map(|number| answered(&format!("pay-old-{number}"), 0..4, 6000)).collect();
+    events.extend(answered("pay-long", 0..200, 1_200_000));
+    events.push(ask("pay-long", 200, "buried"));
+    events.extend(answered("pay-long", 201..401, 1_200_000));
+    events.extend([ask("pay-a", 0, "a"), ask("pay-b", 0, "b")]);
+    events.extend(answered("pay-huge", 0..8, 2_000_000));
+    events.into_iter().for_each(|event| agent.text(event));
+    agent.sync();
+    agent
+}
+
+/// Opens a browser whose pages never check their connection.
+///
+/// That check finds a stalled wire within seconds. The page then reconnects, and disables its buttons meanwhile.
+fn open_without_link_checks(program: &Path, relay: &Relay) -> Page {
+    let mut page = Page::open(program, relay, "about:blank");
+    let source = "const wait = setTimeout;
+        window.setTimeout = (action, ms) => (String(action).includes('#check()') ? 0 : wait(action, ms));";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page
+}
+
+/// Opens a link over a wire that stalls after `BUDGET` bytes.
+fn open_link(page: &mut Page, relay: &Relay, link: &str) -> Wire {
+    let wire = Wire::to(relay.address());
+    wire.stall_after(BUDGET);
+    page.visit(&format!("http://{}/#{link}", wire.address));
+    wire
+}
+
+/// Waits for `count` questions that can be answered, and allows the first once the wire has stalled. Returns its id.
+#[track_caller]
+fn allow(page: &mut Page, wire: &Wire, agent: &mut Ws, count: usize) -> Value {
+    wait_for_count(page, ".choices button:enabled", 2 * count);
+    wait_until("the history uses up the budget", || wire.is_spent());
+    page.press(ALLOW, "Allow");
+    let mut answer = agent.json();
+    assert_eq!(answer["data"]["answer"]["option"], "allow");
+    answer["subject"].take()
+}
+
+#[test]
+fn a_link_offers_allow_within_a_megabyte_whatever_the_history_holds() {
+    let Some(program) = Chromium::find() else { return };
+    let directory = scratch_directory("page-links");
+    let config = directory.join("relay.toml");
+    let token_file = directory.join("phone.token");
+    fs::write(&token_file, "phone-token-0123456789").unwrap();
+    let grants = "read = [{ filter = { session = 'pay-*' } }]\ncommand = [{ session = 'pay-*' }]";
+    fs::write(&config, format!("[[auth.token]]\nname = 'phone'\nfile = '{}'\n{grants}", token_file.display())).unwrap();
+    let mut browser = None;
+    for (history, token) in [("off", "sesame"), ("on", "phone-token-0123456789")] {
+        let relay = Relay::start(|options| {
+            options.token("sesame").env("AEP_CONFIG", config.display());
+            options.env("AEP_HISTORY", history).env("AEP_DATA_DIR", directory.display());
+        });
+        let mut agent = publish_history(&relay);
+        let page = browser.get_or_insert_with(|| open_without_link_checks(&program, &relay));
+        // The link of a summary names no question.
+        let summary = open_link(page, &relay, &format!("token={token}"));
+        allow(page, &summary, &mut agent, 3);
+        let wire = open_link(page, &relay, &format!("token={token}&session=pay-long&question=buried"));
+        assert_eq!(allow(page, &wire, &mut agent, 3), "buried");
+
+        // The history arrives after the events that close one question and ask another.
+        agent.text(event("pay-long", 401).kind("attention.resolved").text("subject", "buried").build());
+        agent.text(question("pay-long", 402).id("new").data(&permission("May I, new?").to_string()).build());
+        agent.sync();
+        wire.stall_after(usize::MAX);
+        wait_for_count(page, "#sessions[aria-busy=false]", 1);
+        page.wait_for("#questions", "May I, new?");
+        page.wait_for("#answered", "May I, buried?");
+        wait_for_count(page, "#questions .question", 3);
+    }
+}
+
+#[test]
+fn a_link_finds_a_question_that_a_long_history_follows_and_reports_a_closed_one() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_BUFFER", 10_000));
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
+    agent.text(question("s", 0).id("first").data(&permission("May I?").to_string()).build());
+    agent.sync();
+    relay.publish(&answered("s", 1..4001, 1_000_000));
+    let mut page = open_without_link_checks(&program, &relay);
+    let wire = open_link(&mut page, &relay, "token=sesame&session=s&question=first");
+    assert_eq!(allow(&mut page, &wire, &mut agent, 1), "first");
+
+    let _wire = open_link(&mut page, &relay, "token=sesame&session=s&question=s-1");
+    page.wait_for("#missing", "The linked question has closed.");
+
+    // The buttons do not wait for a frame, which a slow device delays while it loads the history.
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": "window.requestAnimationFrame = () => 0"}));
+    let _wire = open_link(&mut page, &relay, "token=sesame&session=s&question=first");
+    page.wait_for(ALLOW, "Allow");
+}
+
+#[test]
+fn a_link_to_the_prompt_that_follows_a_timeout_shows_one_card() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    relay.publish(&[
+        question("s", 0).id("asked").data(&permission("May I?").to_string()).build(),
+        event("s", 1).kind("attention.timeout").agent("claude-code").text("subject", "asked").build(),
+        question("s", 2).id("prompt").data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
+    ]);
+    let mut page = Page::open(&program, &relay, &format!("http://{}/#session=s&question=prompt", relay.address()));
+    page.wait_for("#questions .terminal", "May I?");
+    assert_eq!(page.evaluate("document.querySelector('#waiting').textContent"), "1 waiting");
+}
+
+#[test]
+fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
+    agent.text(question("s", 0).id("q").data(&permission("May I?").to_string()).build());
+    agent.sync();
+    let mut page = Page::open(&program, &relay, "about:blank");
+    // The first request is lost with its connection. Long timers never fire, so no timeout can end the wait for it.
+    // The timer for the next frame must fire, and it is long after a slow frame.
+    let lossy = "const { send } = WebSocket.prototype, wait = setTimeout;
+        const drawsFrame = (action) => String(action).includes('requestAnimationFrame');
+        window.setTimeout = (action, ms) => (ms > 5000 && !drawsFrame(action) ? 0 : wait(action, ms));
+        WebSocket.prototype.send = function (text) {
+          if (window.isLost || JSON.parse(text).type !== 'roster') return send.call(this, text);
+          window.isLost = true;
+          this.close();
+        };";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": lossy }));
+    page.visit(&format!("http://{}/#token=sesame&session=s&question=q", relay.address()));
+    page.wait_for(ALLOW, "Allow");
+    assert_eq!(page.evaluate("isLost"), true);
+}
+
+#[test]
+fn a_link_with_remember_signs_later_tabs_in_only_if_the_relay_accepts_its_token() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| _ = options.token("ses+ame"));
+    let mut page = Page::open(&program, &relay, "about:blank");
+    let mut open = |fragment: &str, state: &str| {
+        page.open_tab(&format!("http://{}/#{fragment}", relay.address()));
+        page.wait_for("#link", state);
+        let history = page.call("Page.getNavigationHistory", json!({}));
+        let urls: Vec<_> =
+            history["entries"].as_array().unwrap().iter().map(|entry| entry["url"].to_string()).collect();
+        assert!(!urls.concat().contains("token"), "{urls:?}");
+        page.evaluate("Object.values(localStorage)")
+    };
+    assert_eq!(open("token=wrong&remember=1", "token required"), json!([]));
+    assert_eq!(open("token=ses%2Bame", "live"), json!([]));
+    assert_eq!(open("token=ses%2Bame&remember=1", "live"), json!(["ses+ame"]));
+    // An outdated QR code does not sign the phone out.
+    assert_eq!(open("token=wrong&remember=1", "token required"), json!(["ses+ame"]));
+    open("session=s&question=q", "live");
+}

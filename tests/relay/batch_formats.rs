@@ -1,0 +1,102 @@
+//! A batch in the wrong format is refused with its cause and the remedy.
+
+use serde_json::{Value, json};
+
+use crate::support::*;
+
+const JSON: &str = "application/json";
+const NDJSON: &str = "application/x-ndjson";
+
+/// Returns three events, each with a text of `bytes` bytes.
+fn events(bytes: usize) -> Vec<Value> {
+    let data = json!({"text": "x".repeat(bytes), "nested": {}}).to_string();
+    (0..3).map(|seq| event("s", seq).data(&data).build().parse().unwrap()).collect()
+}
+
+fn joined(events: &[Value], is_pretty: bool, separator: &str) -> String {
+    let texts = events.iter().map(|event| if is_pretty { format!("{event:#}") } else { event.to_string() });
+    texts.collect::<Vec<_>>().join(separator)
+}
+
+#[track_caller]
+fn detail(relay: &Relay, kind: &str, body: &str, status: u16, code: &str) -> String {
+    let response = relay.request("POST", "/events", &[("Content-Type", kind)], body.as_bytes());
+    response.expect_refusal(status, code)["detail"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn each_wrong_format_is_refused_with_its_cause_and_the_remedy() {
+    let relay = Relay::plain();
+    // Large events take the parser that works in slices.
+    for events in [events(1), events(300_000)] {
+        let array = json!(events);
+        for (kinds, body, code, cause) in [
+            (&[JSON, NDJSON][..], array.to_string(), "invalid-event", "JSON array"),
+            (&[JSON], format!("{array:#}"), "invalid-event", "JSON array"),
+            (&[NDJSON], format!("{array:#}"), "invalid-json", "JSON array"),
+            (&[JSON, NDJSON], joined(&events, false, ""), "invalid-json", "--data-binary"),
+            (&[JSON, NDJSON], joined(&events, true, "").replace('\n', ""), "invalid-json", "--data-binary"),
+            (&[JSON, NDJSON], joined(&events, false, ",\n"), "invalid-json", "commas"),
+            (&[JSON], joined(&events, false, "\n"), "invalid-json", "only one event"),
+            (&[JSON], joined(&events, true, "\n"), "invalid-json", "only one event"),
+            (&[NDJSON], joined(&events, true, "\n"), "invalid-json", "pretty-printed"),
+            (&[NDJSON], joined(&events, false, "\n").replace("x\"", "x\"\n"), "invalid-json", "pretty-printed"),
+        ] {
+            for body in [body.clone(), format!("\n {body}\n").replace('\n', "\r\n")] {
+                for kind in kinds {
+                    let detail = detail(&relay, kind, &body, 400, code);
+                    let has_remedy = detail.contains("one event per line") && detail.contains(NDJSON);
+                    assert!(detail.contains(cause) && has_remedy, "{kind}, {cause}: {detail}");
+                }
+            }
+        }
+    }
+    assert_eq!(relay.count("sessions"), 0);
+}
+
+#[test]
+fn other_errors_get_no_advice_about_batches() {
+    let (relay, sent) = (Relay::plain(), event("s", 0).build());
+    for (body, code) in [
+        (sent[..sent.len() - 1].to_owned(), "invalid-json"),
+        (format!("{sent}x\n{sent}"), "invalid-json"),
+        (format!("[INFO] started\n{sent}"), "invalid-json"),
+        (format!("{{'a':1}}\n{sent}"), "invalid-json"),
+        (format!("{sent}\n{{}}\n{sent}"), "invalid-event"),
+    ] {
+        let detail = detail(&relay, NDJSON, &body, 400, code);
+        assert!(!detail.contains("per line"), "{body}: {detail}");
+    }
+}
+
+#[test]
+fn the_content_type_of_curl_is_refused_with_the_flags_to_use() {
+    let body = joined(&events(1), false, "");
+    let detail = detail(&Relay::plain(), "application/x-www-form-urlencoded", &body, 415, "unsupported-media-type");
+    assert!([NDJSON, "one event per line", "--data-binary"].iter().all(|part| detail.contains(part)), "{detail}");
+}
+
+#[test]
+fn a_pretty_printed_batch_above_the_line_limit_is_not_told_to_split() {
+    let relay = Relay::start(|options| _ = options.env("AEP_MAX_BATCH", 2));
+    let events = events(1);
+    for (body, advice) in [
+        (format!("{:#}", json!(events)), "JSON array"),
+        (joined(&events, true, "\n"), "pretty-printed"),
+        (joined(&events, false, "\n"), "split the batch"),
+    ] {
+        let detail = detail(&relay, NDJSON, &body, 413, "too-many-events");
+        assert!(detail.contains(advice), "{detail}");
+    }
+}
+
+#[test]
+fn a_batch_in_a_websocket_message_is_refused_with_the_remedy() {
+    let (relay, events) = (Relay::plain(), events(1));
+    let mut socket = Ws::hello(&relay, "emitter", "a");
+    for message in [json!(events).to_string(), joined(&events, false, "\n"), joined(&events, false, ""), "{".into()] {
+        socket.text(&message);
+        let error = socket.expect_error("invalid-json");
+        assert!(error["detail"].as_str().unwrap().contains("one event per WebSocket message"), "{error}");
+    }
+}
