@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use super::arguments::{Binding, Common, ConsumerArgs, Kind, LoadArgs, Publishing};
 use super::consumers::{ConsumerStats, Fleet, Plan};
@@ -97,9 +97,9 @@ impl<'a> Rig<'a> {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }
         target.servers().try_for_each(Target::preflight)?;
-        // A new id for every run keeps the relay from treating its events as duplicates.
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let run = (since.as_nanos() >> 10) as u32;
+        // The id tells this run's events from those of all other runs, including runs that start at the same time.
+        let run = getrandom::u32()
+            .map_err(|error| Failure::Local("generating a run id", std::io::Error::other(error.to_string())))?;
         let mut shared = Shared::new(run, sessions);
         shared.session_prefix.clone_from(&common.session_prefix);
         shared.replay = trace.map(|trace| Arc::new(Replay::new(trace, run, &common.session_prefix, sessions)));

@@ -92,3 +92,15 @@ fn another_generator_does_not_change_the_bytes_per_delivery() {
     // No filter can list all sessions of a large trace.
     assert_eq!(together.map(|(_, received_others)| received_others), [false, false, true]);
 }
+
+#[test]
+fn runs_that_start_at_the_same_time_have_different_ids() {
+    let Some(clock) = support::clock::Clock::new() else { return };
+    clock.freeze();
+    let relay = Relay::plain();
+    for _ in 0..2 {
+        let (status, report, stderr) = run(command(FANOUT, relay.address()).envs(clock.variables()));
+        assert_eq!(status, Some(0), "{stderr}{report:#}");
+    }
+    assert_eq!(relay.metric("duplicates", ""), 0, "the second run repeated the event ids of the first");
+}

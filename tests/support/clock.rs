@@ -1,4 +1,4 @@
-//! Sets a relay's wall clock with `libfaketime`. The monotonic clock is not affected.
+//! Sets a program's wall clock with `libfaketime`. The monotonic clock is not affected.
 
 use std::fs;
 use std::path::PathBuf;
@@ -31,22 +31,37 @@ impl Clock {
 
     /// Sets the clock to `offset` seconds after the real time.
     pub fn set(&self, offset: i64) {
+        self.write(&format!("{offset:+}"));
+    }
+
+    /// Stops the clock at a fixed time.
+    pub fn freeze(&self) {
+        self.write("2026-01-01 12:00:00");
+    }
+
+    fn write(&self, setting: &str) {
         // The relay can read the file at any moment, so it is replaced in one step.
         let next = self.directory.join("next");
-        fs::write(&next, format!("{offset:+}\n")).expect("the clock can be written");
+        fs::write(&next, format!("{setting}\n")).expect("the clock can be written");
         fs::rename(&next, self.file()).expect("the clock can be set");
     }
 
     /// Makes a relay use this clock.
     pub fn preload<'a>(&self, options: &'a mut Options) -> &'a mut Options {
-        options
-            .env("LD_PRELOAD", self.library.display())
-            .env("FAKETIME_TIMESTAMP_FILE", self.file().display())
-            .env("FAKETIME_NO_CACHE", 1)
-            .env("FAKETIME_DISABLE_SHM", 1)
+        self.variables().into_iter().fold(options, |options, (name, value)| options.env(name, value))
+    }
+
+    /// Returns the environment variables that make a program use this clock.
+    pub fn variables(&self) -> [(&'static str, String); 6] {
+        [
+            ("LD_PRELOAD", self.library.display().to_string()),
+            ("FAKETIME_TIMESTAMP_FILE", self.file().display().to_string()),
+            ("FAKETIME_NO_CACHE", "1".into()),
+            ("FAKETIME_DISABLE_SHM", "1".into()),
             // The name of the setting, and what older versions call it.
-            .env("FAKETIME_DONT_FAKE_MONOTONIC", 1)
-            .env("DONT_FAKE_MONOTONIC", 1)
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
+            ("DONT_FAKE_MONOTONIC", "1".into()),
+        ]
     }
 }
 
