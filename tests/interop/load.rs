@@ -88,7 +88,8 @@ fn a_saturated_link_is_named_as_the_bottleneck() {
 fn saturated_link() {
     namespace::assert_isolated();
     expect_success(Command::new("ip").args("link set lo mtu 1500".split(' ')));
-    expect_success(Command::new("tc").args("qdisc add dev lo root tbf rate 2mbit burst 4kb latency 100ms".split(' ')));
+    // The queue is long enough to drop nothing, because aep-load ignores lost segments on loopback.
+    expect_success(Command::new("tc").args("qdisc add dev lo root tbf rate 2mbit burst 4kb latency 10s".split(' ')));
     let relay = Relay::plain();
     // Ten consumers need 4 Mbit/s.
     let (status, report) =
