@@ -115,7 +115,14 @@ impl Wire {
         while self.buffer.len() < count {
             assert!(self.fill(), "ended within a message of {count} bytes: {:?}", self.unread());
         }
-        self.buffer.drain(..count).collect()
+        self.take(count)
+    }
+
+    /// Removes the first `count` buffered bytes. Without optimisation, collecting a `Drain` is far slower.
+    fn take(&mut self, count: usize) -> Vec<u8> {
+        let taken = self.buffer[..count].to_vec();
+        self.buffer.drain(..count);
+        taken
     }
 
     /// The next byte; nothing at the clean end.
@@ -132,9 +139,8 @@ impl Wire {
     pub fn read_through(&mut self, end: &[u8]) -> Option<Vec<u8>> {
         let mut searched = 0;
         loop {
-            let found = self.buffer[searched..].windows(end.len()).position(|window| window == end);
-            if let Some(at) = found {
-                return Some(self.buffer.drain(..searched + at + end.len()).collect());
+            if let Some(at) = memchr::memmem::find(&self.buffer[searched..], end) {
+                return Some(self.take(searched + at + end.len()));
             }
             searched = self.buffer.len().saturating_sub(end.len() - 1);
             if !self.fill() {
