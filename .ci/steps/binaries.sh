@@ -56,8 +56,9 @@ build_static() {
 # Runs the wire protocol suites against the musl binary, then runs the binary in the container image.
 static_binary() {
     local relay=target/$musl/debug/aep-relay image=target/ci/image container
-    AEP_TEST_RELAY=$PWD/$relay cargo test --all-features --test relay -- http:: sse:: websocket:: cores:: sockets::
-    AEP_TEST_RELAY=$PWD/$relay cargo test --all-features --test backpressure -- bursts::
+    AEP_TEST_RELAY=$PWD/$relay with_test_build 600 cargo test --all-features --test relay -- \
+        http:: sse:: websocket:: cores:: sockets::
+    AEP_TEST_RELAY=$PWD/$relay with_test_build 300 cargo test --all-features --test backpressure -- bursts::
 
     # The last stage of the Containerfile, which needs no other image.
     export STORAGE_DRIVER=vfs BUILDAH_ISOLATION=chroot

@@ -50,5 +50,6 @@ macos() {
 }
 
 compatibility() {
-    timeout 2400 .ci/compatibility
+    cargo_semver_checks
+    timeout --foreground 5400 .ci/compatibility
 }

@@ -29,33 +29,39 @@ stop_postgres() {
     rm -rf "$postgres_home"
 }
 
+# with_test_build ARGUMENT…: runs `timeout ARGUMENT…` with the test build's settings. Without them, `cargo test`
+# would build the relay and its tests again.
+with_test_build() {
+    RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/optimise-relay timeout "$@"
+}
+
 build_tests() {
-    cargo test --all-features --locked --no-run --quiet
+    with_test_build --foreground 2700 cargo test --all-features --locked --no-run --quiet
 }
 
 tests() {
-    timeout 2700 cargo test --all-features
+    with_test_build 2700 cargo test --all-features
 }
 
 # Repeats the engine suite without io_uring, and the wire suites over TLS. The skipped tests expect an http:// startup
 # line.
 other_transports() {
-    TEST_IO_URING=off timeout 300 cargo test --all-features --test engine
-    TEST_TLS=1 timeout 600 cargo test --all-features --test relay -- \
+    TEST_IO_URING=off with_test_build 300 cargo test --all-features --test engine
+    TEST_TLS=1 with_test_build 600 cargo test --all-features --test relay -- \
         http:: http_framing:: sse:: websocket:: websocket_messages:: drain:: slow_consumers:: --skip boot_line --skip ipv6
-    TEST_TLS=1 timeout 300 cargo test --all-features --test backpressure -- bursts::
-    TEST_TLS=1 timeout 300 cargo test --all-features --test sessions -- delivery:: streams::
-    TEST_TLS=1 timeout 300 cargo test --all-features --test devices -- calls:: updates::
+    TEST_TLS=1 with_test_build 300 cargo test --all-features --test backpressure -- bursts::
+    TEST_TLS=1 with_test_build 300 cargo test --all-features --test sessions -- delivery:: streams::
+    TEST_TLS=1 with_test_build 300 cargo test --all-features --test devices -- calls:: updates::
 }
 
 # Repeats the conformance and SDK tests on relays that start with thousands of stored sessions.
 stored_history() {
-    TEST_HISTORY=1 timeout 600 cargo test --all-features --test relay -- conformance:: conformance_rules::
-    TEST_HISTORY=1 timeout 600 cargo test --all-features --test interop -- python::
+    TEST_HISTORY=1 with_test_build 600 cargo test --all-features --test relay -- conformance:: conformance_rules::
+    TEST_HISTORY=1 with_test_build 600 cargo test --all-features --test interop -- python::
 }
 
 fallbacks() {
-    timeout 600 .ci/platforms fallbacks
+    with_test_build 600 .ci/platforms fallbacks
 }
 
 # Repeats the tests of database settings on a PostgreSQL that has transaction_timeout. The server's user must be able to
@@ -65,7 +71,7 @@ new_postgres() (
     trap 'rm -rf "$prefix"' EXIT
     chmod 755 "$prefix"
     micromamba create --quiet --yes --prefix "$prefix/env" --channel conda-forge "$newest_postgres"
-    AEP_TEST_POSTGRES_BIN=$prefix/env/bin timeout 600 cargo test --all-features --test sessions -- \
+    AEP_TEST_POSTGRES_BIN=$prefix/env/bin with_test_build 600 cargo test --all-features --test sessions -- \
         failover::settings failover::commits
 )
 
@@ -76,7 +82,8 @@ full_disk() (
     mount -t tmpfs -o size=40m tmpfs "$disk"
     trap 'umount "$disk"' EXIT
     for test in a_full_disk filled_its_disk; do
-        TMPDIR=$disk timeout 300 cargo test --all-features --lib -- --ignored "$test" | tee target/ci/full_disk.log
+        TMPDIR=$disk with_test_build 300 cargo test --all-features --lib -- --ignored "$test" |
+            tee target/ci/full_disk.log
         grep -q "1 passed" target/ci/full_disk.log || die "not exactly one test matches $test"
     done
 )
@@ -86,5 +93,5 @@ build_fuzz() {
 }
 
 fuzz() {
-    .ci/fuzz run
+    basename --suffix=.rs tests/fuzz/fuzz_targets/*.rs | xargs --max-args=1 --max-procs="$(nproc)" .ci/fuzz run
 }
