@@ -21,7 +21,7 @@ use super::process::{self, ThreadTime};
 use super::publishers::{Pace, Publishers};
 use super::report::Report;
 use super::schedule::{BUSY, Schedule, p99};
-use super::shared::Shared;
+use super::shared::{Shared, new_run_id};
 use super::span::{Span, Timeline};
 use super::target::Target;
 use super::units::shown;
@@ -97,9 +97,7 @@ impl<'a> Rig<'a> {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }
         target.servers().try_for_each(Target::preflight)?;
-        // The id tells this run's events from those of all other runs, including runs that start at the same time.
-        let run = getrandom::u32()
-            .map_err(|error| Failure::Local("generating a run id", std::io::Error::other(error.to_string())))?;
+        let run = new_run_id()?;
         let mut shared = Shared::new(run, sessions);
         shared.session_prefix.clone_from(&common.session_prefix);
         shared.replay = trace.map(|trace| Arc::new(Replay::new(trace, run, &common.session_prefix, sessions)));

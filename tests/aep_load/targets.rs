@@ -97,10 +97,16 @@ fn another_generator_does_not_change_the_bytes_per_delivery() {
 fn runs_that_start_at_the_same_time_have_different_ids() {
     let Some(clock) = support::clock::Clock::new() else { return };
     clock.freeze();
-    let relay = Relay::plain();
-    for _ in 0..2 {
-        let (status, report, stderr) = run(command(FANOUT, relay.address()).envs(clock.variables()));
-        assert_eq!(status, Some(0), "{stderr}{report:#}");
+    let directory = support::scratch("run-ids");
+    let relay = Relay::start(|options| {
+        options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
+    });
+    // A run of this scenario fails if the account that is named after its id exists.
+    let devices = format!("devices --accounts 1 --calls 1 --duration 1s --data-dir {}", directory.display());
+    for scenario in [FANOUT, FANOUT, &devices, &devices] {
+        let (status, report, stderr) = run(command(scenario, relay.address()).envs(clock.variables()));
+        // Status 3 means that the run was slow, as it may be on a busy machine.
+        assert!(matches!(status, Some(0 | 3)), "{scenario}: {stderr}{report:#}");
     }
     assert_eq!(relay.metric("duplicates", ""), 0, "the second run repeated the event ids of the first");
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::relay::Options;
 
-/// The wall clock of one relay.
+/// The wall clock of one program.
 #[derive(Debug)]
 pub struct Clock {
     library: PathBuf,
@@ -40,7 +40,7 @@ impl Clock {
     }
 
     fn write(&self, setting: &str) {
-        // The relay can read the file at any moment, so it is replaced in one step.
+        // The program can read the file at any moment, so it is replaced in one step.
         let next = self.directory.join("next");
         fs::write(&next, format!("{setting}\n")).expect("the clock can be written");
         fs::rename(&next, self.file()).expect("the clock can be set");

@@ -7,7 +7,7 @@ mod fleet;
 mod receive;
 mod template;
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::load::arguments::{Common, DeviceArgs, Frequency, Kind};
 use crate::load::failure::Failure;
@@ -16,6 +16,7 @@ use crate::load::process;
 use crate::load::report::Report;
 use crate::load::rig::processors;
 use crate::load::schedule::{Schedule, p99};
+use crate::load::shared::new_run_id;
 use crate::load::span::{Span, Timeline};
 
 use fleet::Fleet;
@@ -28,8 +29,7 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
     if let Some(pid) = process::first_absent(&common.pid) {
         return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
     }
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let accounts = accounts::make(common, arguments, (since.as_nanos() >> 10) as u32)?;
+    let accounts = accounts::make(common, arguments, new_run_id()?)?;
     let mut report = Report::new("devices");
     let memory = || (!common.pid.is_empty()).then(|| process::memory(&common.pid));
     let before = memory();
