@@ -21,7 +21,7 @@ const NO_WAITER: u64 = u64::MAX;
 /// The increment for one consumer in a session's counter. The lower 40 bits count the session's events.
 const FOLLOWER: u64 = 1 << 40;
 
-/// Returns a random id, which tells a run's events and accounts from those of other runs, also of simultaneous ones.
+/// Returns a random id that distinguishes this run's events and accounts from those of other runs.
 pub(crate) fn new_run_id() -> Result<u32, Failure> {
     getrandom::u32().map_err(|error| Failure::Local("generating a run id", std::io::Error::other(error.to_string())))
 }

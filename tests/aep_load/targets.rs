@@ -101,7 +101,7 @@ fn runs_that_start_at_the_same_time_have_different_ids() {
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
     });
-    // A run of this scenario fails if the account that is named after its id exists.
+    // `devices` fails if an account named after its run id already exists.
     let devices = format!("devices --accounts 1 --calls 1 --duration 1s --data-dir {}", directory.display());
     for scenario in [FANOUT, FANOUT, &devices, &devices] {
         let (status, report, stderr) = run(command(scenario, relay.address()).envs(clock.variables()));
@@ -109,4 +109,6 @@ fn runs_that_start_at_the_same_time_have_different_ids() {
         assert!(matches!(status, Some(0 | 3)), "{scenario}: {stderr}{report:#}");
     }
     assert_eq!(relay.metric("duplicates", ""), 0, "the second run repeated the event ids of the first");
+    drop(relay);
+    std::fs::remove_dir_all(directory).unwrap();
 }
