@@ -23,7 +23,7 @@ deployment_files() {
     rm -rf "$files"
     mkdir -p "$files/checks"
     for kind in systemd alerts nginx haproxy; do
-        "target/$musl/debug/aep-relay" generate "$kind" --output "$files" >/dev/null
+        target/debug/aep-relay generate "$kind" --output "$files" >/dev/null
     done
     promtool check rules "$files/alerts.yaml"
     promtool test rules src/kit/alerts_test.yaml

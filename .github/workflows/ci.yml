@@ -20,6 +20,10 @@ defaults:
 
 jobs:
   linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [bash .ci/run, bash .ci/run extended]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
@@ -43,7 +47,7 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           rustup toolchain install nightly --profile minimal
-      - run: bash .ci/run
+      - run: ${{ matrix.command }}
 
   macos:
     runs-on: macos-15
