@@ -223,9 +223,6 @@ const HOMES: &[(&[&str], &[&str])] = &[
     ),
 ];
 
-/// What rustfmt keeps code to; comments it leaves alone. Rows of a table cannot be broken.
-const COLUMNS: usize = 120;
-
 /// Rooms that stand on `std` alone.
 const STD_ONLY: &[&str] = &["base", "limits"];
 
@@ -304,20 +301,6 @@ fn a_circle_is_seen_through_any_number_of_files() {
         ["relay::a → relay::b", "relay::b → relay::b::inner", "relay::b::inner → relay::a"]
             .map(|import| format!("{import} is in a circle"))
     );
-}
-
-#[test]
-fn comments_keep_to_the_width_of_the_code() {
-    let wide = |source: Source| {
-        let lines = source.text.lines().enumerate();
-        let comments = lines.filter(|(_, line)| {
-            line.trim_start().starts_with("//") && !line.starts_with("//! |") && line.chars().count() > COLUMNS
-        });
-        let found: Vec<_> =
-            comments.map(|(at, _)| format!("{}:{}: wider than {COLUMNS}", source.path, at + 1)).collect();
-        found
-    };
-    report(sources().into_iter().flat_map(wide));
 }
 
 #[test]

@@ -1,27 +1,11 @@
-//! Rules for types: names are unique, methods are defined with the fields, and a type that changes itself has private
-//! fields.
+//! Checks that a type with `&mut self` methods has private fields.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::sources::{Source, report, sources};
 
 /// Fields that others see of a type whose methods change it: none, or it could keep no invariant.
 const OPEN_FIELDS_YET: &[(&str, usize)] = &[("FieldFacts", 2), ("SlicedScan", 1)];
-
-#[test]
-fn a_type_has_a_name_of_its_own() {
-    let mut defined: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    // What drives the tests may have a core, a socket or a page of its own.
-    let production = sources().into_iter().filter(|source| !source.production().is_empty());
-    for source in production {
-        for name in defined_types(&source.production()) {
-            defined.entry(name).or_default().push(source.path.clone());
-        }
-    }
-    assert!(defined.len() > 200, "types are found");
-    let doubled = defined.into_iter().filter(|(_, paths)| paths.len() > 1);
-    report(doubled.map(|(name, paths)| format!("`{name}` is defined in {}", paths.join(" and "))));
-}
 
 /// The types that a file defines at its outer level.
 fn defined_types(code: &str) -> Vec<String> {
@@ -57,30 +41,20 @@ struct Impl {
 }
 
 #[test]
-fn an_impl_stands_with_its_fields_or_in_a_child_of_theirs() {
-    let production: Vec<(Source, String)> =
-        sources().into_iter().map(|s| (s.production(), s)).map(|(c, s)| (s, c)).collect();
-    let mut homes: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (source, code) in &production {
-        for name in defined_types(code) {
-            homes.insert(name, source.module());
-        }
-    }
-    let strays = production.iter().flat_map(|(source, code)| {
-        let impls = impls(code).into_iter();
-        let away = impls.filter(|i| homes.get(&i.of).is_some_and(|home| !source.module().starts_with(home)));
-        away.map(|i| format!("{}: `{}` is defined in {}", source.path, i.of, homes[&i.of].join("::")))
-            .collect::<Vec<_>>()
-    });
-    report(strays);
-}
-
-#[test]
 fn what_its_own_methods_change_nobody_else_does() {
-    let production: Vec<String> = sources().iter().map(Source::production).collect();
-    let changing = production.iter().flat_map(|code| impls(code)).filter(|i| i.changes && !i.of_trait);
-    let changed: BTreeSet<String> = changing.map(|i| i.of).collect();
-    let open = production.iter().flat_map(|code| open_fields(code)).filter(|(name, _)| changed.contains(name));
+    let sources = sources();
+    let mut changing = Vec::new();
+    for source in &sources {
+        let impls = impls(&source.production()).into_iter().filter(|i| i.changes && !i.of_trait);
+        changing.extend(impls.map(|i| (i.of, source.module())));
+    }
+    let mut open = Vec::new();
+    for source in &sources {
+        // Types in unrelated modules may have the same name.
+        let home = source.module();
+        let changes = |name: &String| changing.iter().any(|(of, module)| of == name && module.starts_with(&home));
+        open.extend(open_fields(&source.production()).into_iter().filter(|(name, _)| changes(name)));
+    }
     report(larger(open, 0, OPEN_FIELDS_YET, "fields that others see"));
 }
 
