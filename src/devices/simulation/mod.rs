@@ -19,8 +19,8 @@ use super::secrets::Secrets;
 use super::shared::DevicesShared;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
-use crate::protocol::simulation::each_seed;
 use crate::protocol::simulation::machine::Machine;
+use crate::protocol::simulation::{each_seed, runs_every_seed};
 use crate::store::accounts::handle::AccountsHandle;
 use world::World;
 
@@ -64,10 +64,7 @@ fn devices_receive_only_their_own_frames_and_no_state_leaks() {
     let frame_counts = frame_counts.into_inner();
     eprintln!("{frame_counts:?}");
     for kind in KINDS {
-        assert!(
-            std::env::var_os("AEP_SIMULATION_SEED").is_some() || frame_counts.contains_key(*kind),
-            "no {kind} frame was received"
-        );
+        assert!(!runs_every_seed() || frame_counts.contains_key(*kind), "no {kind} frame was received");
     }
 }
 

@@ -13,22 +13,12 @@ mod notes;
 pub(crate) mod outbox;
 pub(crate) mod random;
 mod rules;
+mod seeds;
 pub(crate) mod socket;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+pub(crate) use seeds::{each_seed, runs_every_seed};
 
 /// Runs each seed twice, and checks that both runs return the same trace hash.
 fn run_seeds(seeds: u64, run: fn(u64) -> u64) {
     each_seed(seeds, |seed| assert_eq!(run(seed), run(seed), "the same seed should give the same run"));
-}
-
-/// Runs the seeds below `seeds`, or only `AEP_SIMULATION_SEED` if it is set.
-pub(crate) fn each_seed(seeds: u64, run: impl Fn(u64)) {
-    let one = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse().unwrap());
-    for seed in one.map_or(0..seeds, |seed: u64| seed..seed + 1) {
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed))) {
-            eprintln!("simulation failed: AEP_SIMULATION_SEED={seed}");
-            resume_unwind(panic);
-        }
-    }
 }

@@ -7,7 +7,6 @@ mod stored;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 
 use serde_json::Value;
@@ -21,6 +20,7 @@ use crate::protocol::simulation::machine::drain::Stage;
 use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
+use crate::protocol::simulation::{each_seed, runs_every_seed};
 use crate::relay::Relay;
 use crate::relay::owner::{Owner, snapshot};
 use crate::wire::http1::chunk::chunk_len;
@@ -450,20 +450,16 @@ impl CursorWorld {
 
 #[test]
 fn every_event_is_delivered_or_covered_by_a_gap() {
-    let only = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
     let (mut cuts_in_replay, mut gaps, mut stalls) = (0, 0, 0);
-    for seed in only.map_or(0..SEEDS, |seed| seed..seed + 1) {
+    each_seed(SEEDS, |seed| {
         let mut world = CursorWorld::new(seed);
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run())) {
-            eprintln!("simulation failed: AEP_SIMULATION_SEED={seed}");
-            resume_unwind(panic);
-        }
+        world.run();
         cuts_in_replay += world.cuts_in_replay;
         stalls += world.stalls;
         gaps += world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
-    }
+    });
     assert!(
-        only.is_some() || (cuts_in_replay > 100 && gaps > 100 && stalls > 1000),
+        !runs_every_seed() || (cuts_in_replay > 100 && gaps > 100 && stalls > 1000),
         "{cuts_in_replay} cuts in replays, {gaps} gaps, {stalls} stalls"
     );
 }

@@ -9,6 +9,7 @@ use crate::protocol::principal::{Principal, TenantGrant, TokenLapse};
 use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
+use crate::protocol::simulation::{each_seed, runs_every_seed};
 use crate::relay::Relay;
 use crate::relay::event::Parser;
 use crate::relay::filter::grants::{ActivityGrants, GrantList};
@@ -128,7 +129,7 @@ fn no_byte_of_one_principal_reaches_another() {
         r#""cause":"@"#,
     ];
     let mut unseen: Vec<String> = NAMES.iter().flat_map(|name| surfaces.map(|text| text.replace('@', name))).collect();
-    for seed in 0..60 {
+    each_seed(60, |seed| {
         for (name, received) in run(seed) {
             assert!(
                 NAMES.iter().all(|other| *other == name || !received.contains(other)),
@@ -136,8 +137,8 @@ fn no_byte_of_one_principal_reaches_another() {
             );
             unseen.retain(|text| !received.contains(text));
         }
-    }
-    assert_eq!(unseen, [""; 0], "the runs never exercised these");
+    });
+    assert!(!runs_every_seed() || unseen.is_empty(), "the runs never exercised {unseen:?}");
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn run_in(create: fn(u64, usize) -> World, seed: u64) -> u64 {
     }));
     if let Err(panic) = outcome {
         let step = world.step;
-        eprintln!("simulation failed: AEP_SIMULATION_SEED={seed} ({cores} cores), step {step}, roomy {}", world.roomy);
+        eprintln!("{cores} cores, step {step}, roomy {}", world.roomy);
         resume_unwind(panic);
     }
     world.machine.trace()
@@ -114,10 +114,7 @@ fn consumers_receive_what_the_protocol_guarantees_and_a_seed_reproduces_its_run(
 /// With a stored history on a slow disk, consumers get what they would if memory evicted nothing.
 #[test]
 fn a_stored_history_makes_up_for_every_eviction() {
-    match std::env::var("AEP_SIMULATION_SEED") {
-        Ok(seed) => _ = run_in(World::stored, seed.parse().unwrap()),
-        Err(_) => (0..SEEDS / 10).for_each(|seed| _ = run_in(World::stored, seed)),
-    }
+    each_seed(SEEDS / 10, |seed| _ = run_in(World::stored, seed));
 }
 
 /// Input accepted before the drain is delivered and answered, including commands and writes that wait for an eviction
@@ -125,28 +122,23 @@ fn a_stored_history_makes_up_for_every_eviction() {
 #[test]
 fn a_drain_in_the_midst_of_commands_and_evictions_loses_nothing() {
     // Use many short runs, since few of them hit the critical interleavings.
-    for seed in 0..4 * SEEDS {
+    each_seed(4 * SEEDS, |seed| {
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
         let mut world = World::crowded(seed, cores);
-        let outcome = catch_unwind(AssertUnwindSafe(|| {
-            world.run_without_failures(120);
-            if seed.is_multiple_of(2) {
-                world.send_commands_when_idle();
-            }
-            world.drain();
-            world.check_witness();
-        }));
-        if let Err(panic) = outcome {
-            eprintln!("drain failed: seed {seed} ({cores} cores)");
-            resume_unwind(panic);
+        world.run_without_failures(120);
+        if seed.is_multiple_of(2) {
+            world.send_commands_when_idle();
         }
-    }
+        world.drain();
+        world.check_witness();
+    });
 }
 
 /// With one event published at a time, the most recently written sessions remain, whichever core owns them.
 #[test]
 fn the_session_cap_evicts_exactly_the_least_recently_written() {
-    for (seed, cores) in (0..40).zip([1, 2, 4, 4].into_iter().cycle()) {
+    each_seed(40, |seed| {
+        let cores = [1, 2, 4, 4][usize::try_from(seed % 4).unwrap()];
         let max = 4;
         let mut world = World::capped(seed, cores, max);
         let mut written: Vec<usize> = Vec::new();
@@ -165,7 +157,7 @@ fn the_session_cap_evicts_exactly_the_least_recently_written() {
             newest.sort_unstable();
             assert_eq!(held, newest, "seed {seed}, {cores} cores");
         }
-    }
+    });
 }
 
 /// A connection's start time is the wall-clock time of its iteration, even if the clock has jumped.
@@ -183,7 +175,7 @@ fn a_connection_start_time_follows_the_wall_clock() {
 /// One connection's claim changes apply in order, even within a single iteration.
 #[test]
 fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
-    for seed in 0..20 {
+    each_seed(20, |seed| {
         let cores = 1 + usize::try_from(seed % 2).unwrap();
         let mut random = Random(seed);
         let limits = Limits { claims_per_connection_max: 1, ..Limits::default() };
@@ -215,7 +207,7 @@ fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
             refused.contains(r#""cause":"c2","code":"no-route""#) && !refused.contains(r#""c1""#),
             "seed {seed}: {refused}"
         );
-    }
+    });
 }
 
 #[test]

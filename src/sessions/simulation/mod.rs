@@ -33,6 +33,7 @@ use crate::ops::metrics::Metrics;
 use crate::protocol::moment::Moment;
 use crate::protocol::owners::Owners;
 use crate::protocol::principal::TokenLapse;
+use crate::protocol::simulation::each_seed;
 use crate::protocol::simulation::machine::Machine;
 use crate::store::{Recovered, SteppedStore};
 
@@ -62,15 +63,14 @@ fn begin(
 }
 
 fn run_seeds(seeds: u64, run: fn(&mut World)) {
-    let one = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse().unwrap());
-    for seed in one.map_or(0..seeds, |seed: u64| seed..seed + 1) {
+    each_seed(seeds, |seed| {
         let mut world = World::new(seed);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut world))) {
             let cores = world.machine.cores.len();
-            eprintln!("simulation failed: AEP_SIMULATION_SEED={seed} ({cores} cores), {} ms", world.clock);
+            eprintln!("{cores} cores, {} ms", world.clock);
             resume_unwind(panic);
         }
-    }
+    });
 }
 
 #[test]

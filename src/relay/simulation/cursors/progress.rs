@@ -2,6 +2,7 @@
 //! connection.
 
 use super::*;
+use crate::protocol::simulation::each_seed;
 
 /// Returns a world that evicts nothing, with every watcher connected at `now`.
 fn roomy_world(seed: u64) -> CursorWorld {
@@ -52,7 +53,7 @@ impl CursorWorld {
 
 #[test]
 fn a_backlog_gets_through_a_link_that_keeps_breaking_also_across_a_restart() {
-    for seed in 0..9 {
+    each_seed(9, |seed| {
         let mut world = roomy_world(seed);
         // Half of the watchers leave with cursors whose entries are far apart.
         world.publish_until(60);
@@ -75,12 +76,12 @@ fn a_backlog_gets_through_a_link_that_keeps_breaking_also_across_a_restart() {
         world.resume_on_breaking_links(4000, 60);
         world.catch_up();
         assert!(world.watchers.iter().all(|watcher| watcher.gaps == 0), "seed {seed}: a gap although nothing was lost");
-    }
+    });
 }
 
 #[test]
 fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
-    for seed in 0..30 {
+    each_seed(30, |seed| {
         let mut world = roomy_world(seed);
         (0..world.watchers.len()).for_each(|index| world.cut(index));
         let at = world.machine.connect(0, SimRequest::upgrade("/socket"));
@@ -113,5 +114,5 @@ fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
         let is_wanted = |index: &usize| (1..=3).any(|filter| world.published[*index].matches(filter));
         assert_eq!(received, (0..world.published.len()).filter(is_wanted).collect::<Vec<_>>(), "seed {seed}");
         assert!(world.stalls > 0, "seed {seed}: no subscription fell behind");
-    }
+    });
 }

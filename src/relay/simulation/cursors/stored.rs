@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::protocol::simulation::{each_seed, runs_every_seed};
 use crate::relay::simulation::disk::FOREVER;
 
 impl CursorWorld {
@@ -53,25 +54,19 @@ impl CursorWorld {
 
 /// Runs the simulation, and checks that the disk has failed and that only the age limit has caused gaps.
 fn run_seeds(age: Duration) {
-    let only = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
     let (mut gaps, mut refusals) = (0, 0);
-    for seed in only.map_or(0..SEEDS / 10, |seed| seed..seed + 1) {
+    each_seed(SEEDS / 10, |seed| {
         let mut world = CursorWorld::stored(seed, age);
-        let outcome = catch_unwind(AssertUnwindSafe(|| {
-            world.run();
-            if age == FOREVER {
-                world.check_stored();
-            }
-        }));
-        if let Err(panic) = outcome {
-            eprintln!("simulation failed: AEP_SIMULATION_SEED={seed}");
-            resume_unwind(panic);
+        world.run();
+        if age == FOREVER {
+            world.check_stored();
         }
         gaps += world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
         refusals += world.refusals;
-    }
-    let is_covered = refusals > 0 && (gaps == 0) == (age == FOREVER);
-    assert!(only.is_some() || is_covered, "{gaps} gaps, {refusals} refused POSTs");
+    });
+    assert!(age != FOREVER || gaps == 0, "{gaps} gaps without an age limit");
+    let is_covered = refusals > 0 && (age == FOREVER || gaps > 0);
+    assert!(!runs_every_seed() || is_covered, "{gaps} gaps, {refusals} refused POSTs");
 }
 
 #[test]
@@ -86,7 +81,7 @@ fn events_that_the_age_limit_removes_are_delivered_or_covered_by_a_gap() {
 
 #[test]
 fn the_cursor_of_one_session_resumes_all_sessions_while_other_owners_wait_for_the_disk() {
-    for seed in 0..12 {
+    each_seed(12, |seed| {
         let mut world = CursorWorld::stored(seed, FOREVER);
         world.watchers = vec![Watcher { filter: ONE_SESSION, cursor: "now".into(), ..Watcher::default() }];
         world.catch_up();
@@ -104,5 +99,5 @@ fn the_cursor_of_one_session_resumes_all_sessions_while_other_owners_wait_for_th
         world.turns(20);
         world.catch_up();
         assert_eq!(world.watchers[0].gaps, 0, "seed {seed}");
-    }
+    });
 }
