@@ -49,7 +49,7 @@ proxies() {
 build_static() {
     rustup target add "$musl"
     CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false CARGO_PROFILE_DEV_PANIC=abort \
-        cargo build --locked --quiet --features load --bin aep-relay --bin aep-load --target "$musl" \
+        cargo build --locked --quiet --bin aep-relay --bin aep-load --target "$musl" \
         --config 'profile.dev.package.aep-relay.strip="symbols"'
 }
 

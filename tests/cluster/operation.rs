@@ -174,7 +174,7 @@ fn sdk_smoke_suites_pass_through_nginx_round_robin() {
 }
 
 #[test]
-#[cfg(feature = "load")]
+#[cfg(feature = "load-generator")]
 fn load_generator_verifies_consumers_that_move_between_relays() {
     let Some(nats) = Nats::start() else { return };
     let relays = [nats.relay(), nats.relay(), nats.relay()];

@@ -35,7 +35,7 @@ mod hang;
 mod hooks;
 #[cfg(all(feature = "client", feature = "cluster"))]
 mod kubernetes;
-#[cfg(all(feature = "client", feature = "load"))]
+#[cfg(all(feature = "client", feature = "load-generator"))]
 mod load;
 #[cfg(feature = "client")]
 mod namespace;
