@@ -3,9 +3,11 @@
 //! It takes the stream apart into messages, each framed by itself, and puts it together again, so that a fault can be
 //! exactly one bit of one message, or one message. All else passes as it is.
 
-use std::io::{BufRead, BufReader, BufWriter, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead, BufWriter, Read, Write};
+use std::net::SocketAddr;
 use std::thread;
+
+use crate::support::proxy::{Client, Pipe, Proxy, read_http_head};
 
 /// The event that suffers, counted from 1; there are events before and behind it.
 const VICTIM: usize = 3;
@@ -40,47 +42,25 @@ enum Binding {
 
 /// Starts a proxy for that relay; ends with the process.
 pub(crate) fn start(relay: SocketAddr, fault: Fault) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    thread::spawn(move || {
-        for client in listener.incoming() {
-            // Whoever leaves ends its own connection.
-            thread::spawn(move || pass(client?, relay, fault));
-        }
-    });
-    address
+    Proxy::with_handler(move |client| serve(client, relay, fault)).detach()
 }
 
-fn pass(mut client: TcpStream, relay: SocketAddr, fault: Fault) -> std::io::Result<()> {
-    let mut server = TcpStream::connect(relay)?;
-    for stream in [&client, &server] {
-        stream.set_nodelay(true)?;
-    }
-    let mut requests = BufReader::new(client.try_clone()?);
-    let request = head(&mut requests)?;
-    server.write_all(&request)?;
+fn serve(client: Client, relay: SocketAddr, fault: Fault) -> std::io::Result<()> {
+    let (mut to_server, to_client) = client.connect(relay)?;
+    let request = read_http_head(&mut to_server.reader)?;
+    to_server.writer.write_all(request.as_bytes())?;
     let binding = match request {
-        _ if request.starts_with(b"GET /stream") || request.starts_with(b"GET /aep/events") => {
-            Some(Binding::EventStream)
-        }
-        _ if request.starts_with(b"GET /socket") || request.starts_with(b"GET /devices/socket") => {
+        _ if request.starts_with("GET /stream") || request.starts_with("GET /aep/events") => Some(Binding::EventStream),
+        _ if request.starts_with("GET /socket") || request.starts_with("GET /devices/socket") => {
             Some(Binding::WebSocket)
         }
         _ => None,
     };
-    let mut to_server = server.try_clone()?;
-    thread::spawn(move || {
-        let copied = std::io::copy(&mut requests, &mut to_server);
-        let _ended = to_server.shutdown(Shutdown::Write);
-        copied
-    });
-    let mut answers = BufReader::new(server);
-    let Some(binding) = binding else {
-        std::io::copy(&mut answers, &mut client)?;
-        return client.shutdown(Shutdown::Write);
-    };
-    client.write_all(&head(&mut answers)?)?;
-    let mut client = BufWriter::new(client);
+    thread::spawn(move || to_server.forward());
+    let Some(binding) = binding else { return to_client.forward() };
+    let Pipe { reader: mut answers, mut writer } = to_client;
+    writer.write_all(read_http_head(&mut answers)?.as_bytes())?;
+    let mut client = BufWriter::new(writer);
     let mut events: Vec<Vec<u8>> = Vec::new();
     loop {
         // Messages that arrived together are sent together. After a duplicate or an overstated `dropped` notice, the
@@ -100,16 +80,6 @@ fn pass(mut client: TcpStream, relay: SocketAddr, fault: Fault) -> std::io::Resu
             }
         }
     }
-}
-
-fn head(from: &mut impl BufRead) -> std::io::Result<Vec<u8>> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        if from.read_until(b'\n', &mut head)? == 0 {
-            return Err(std::io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(head)
 }
 
 impl Binding {

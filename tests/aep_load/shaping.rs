@@ -1,11 +1,12 @@
 //! A proxy that makes a relay distant, limits its capacity, serves it under a path, or closes connections.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::support::proxy::{Client, Proxy, read_http_request};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Shape {
@@ -23,27 +24,19 @@ pub(crate) struct Shape {
 
 /// Starts a proxy that ends with the process.
 pub(crate) fn start(relay: SocketAddr, shape: Shape) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    thread::spawn(move || {
-        let busy_until = Arc::new(Mutex::new(Instant::now()));
-        for client in listener.incoming() {
-            let busy_until = Arc::clone(&busy_until);
-            thread::spawn(move || serve(client?, relay, shape, &busy_until));
-        }
-    });
-    address
+    let busy_until = Mutex::new(Instant::now());
+    Proxy::with_handler(move |client| serve(client, relay, shape, &busy_until)).detach()
 }
 
-fn serve(client: TcpStream, relay: SocketAddr, shape: Shape, busy_until: &Mutex<Instant>) -> io::Result<()> {
-    let server = TcpStream::connect(relay)?;
-    let (to_server, to_client) = (delayed_writer(&server)?, delayed_writer(&client)?);
-    thread::spawn(move || copy(server, &to_client, shape.delay));
-    let mut requests = BufReader::new(client);
+fn serve(client: Client, relay: SocketAddr, shape: Shape, busy_until: &Mutex<Instant>) -> io::Result<()> {
+    let (to_server, to_client) = client.connect(relay)?;
+    let mut to_server = to_server.with_latency(shape.delay);
+    thread::spawn(move || to_client.with_latency(shape.delay).forward());
     // The times are calculated, not measured, so a late wakeup does not lower the capacity.
-    let (mut free_at, mut posts) = (Instant::now(), 0);
+    let mut free_at = Instant::now();
+    let mut posts = 0;
     loop {
-        let request = read_request(&mut requests)?;
+        let request = read_http_request(&mut to_server.reader)?;
         let (method, rest) = request.split_once(' ').unwrap();
         let request = format!("{method} {}", rest.strip_prefix(shape.base_path).ok_or(io::ErrorKind::NotFound)?);
         let mut forward_at = free_at.max(Instant::now());
@@ -59,43 +52,9 @@ fn serve(client: TcpStream, relay: SocketAddr, shape: Shape, busy_until: &Mutex<
             }
             free_at = forward_at + shape.delay * 2 * u32::from(shape.is_serial);
         }
-        to_server.send((forward_at + shape.delay, request.into_bytes())).map_err(io::Error::other)?;
+        to_server.send_at(forward_at, request.into_bytes())?;
         if method == "GET" {
-            return copy(requests, &to_server, shape.delay);
+            return to_server.forward();
         }
     }
-}
-
-fn read_request(from: &mut impl BufRead) -> io::Result<String> {
-    let mut request = String::new();
-    while !request.ends_with("\r\n\r\n") {
-        if from.read_line(&mut request)? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    let length = request.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
-    from.take(length.unwrap_or(0)).read_to_string(&mut request)?;
-    Ok(request)
-}
-
-fn copy(mut from: impl Read, to: &Sender<(Instant, Vec<u8>)>, delay: Duration) -> io::Result<()> {
-    let mut buffer = [0; 16 << 10];
-    while let count @ 1.. = from.read(&mut buffer)? {
-        to.send((Instant::now() + delay, buffer[..count].to_vec())).map_err(io::Error::other)?;
-    }
-    Ok(())
-}
-
-/// Returns a channel whose bytes are written to `stream` at their times. The stream ends when the channel does.
-fn delayed_writer(stream: &TcpStream) -> io::Result<Sender<(Instant, Vec<u8>)>> {
-    let (mut stream, (sender, pieces)) = (stream.try_clone()?, channel::<(Instant, Vec<u8>)>());
-    stream.set_nodelay(true)?;
-    thread::spawn(move || {
-        for (at, bytes) in pieces {
-            thread::sleep(at.saturating_duration_since(Instant::now()));
-            stream.write_all(&bytes)?;
-        }
-        stream.shutdown(Shutdown::Write)
-    });
-    Ok(sender)
 }

@@ -1,31 +1,21 @@
 //! `--source`: connections start from the given addresses in rotation.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, channel};
-use std::thread;
 
 use crate::support::Relay;
+use crate::support::proxy::Proxy;
 use crate::{aep_load, run};
 
 /// Starts a proxy to `relay`. Returns its address, and a channel that gets each client's IP address.
 fn recording_proxy(relay: SocketAddr) -> (SocketAddr, Receiver<String>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, (record, clients)) = (listener.local_addr().unwrap(), channel());
-    thread::spawn(move || {
-        while let Ok((client, from)) = listener.accept() {
-            record.send(from.ip().to_string()).unwrap();
-            let server = TcpStream::connect(relay).unwrap();
-            for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
-                thread::spawn(move || {
-                    let _may_be_reset = io::copy(&mut from, &mut to);
-                    to.shutdown(Shutdown::Write)
-                });
-            }
-        }
+    let (record, clients) = channel();
+    let proxy = Proxy::with_handler(move |client| {
+        record.send(client.address.ip().to_string()).unwrap();
+        client.forward(relay, b"")
     });
-    (address, clients)
+    (proxy.detach(), clients)
 }
 
 #[test]

@@ -1,17 +1,17 @@
-//! `nats-server` as a child process, and a TCP forwarder that simulates partitions and delay.
+//! `nats-server` as a child process, and proxied links to it.
 
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use crate::support::program::{find_or_skip, signal};
+use crate::support::proxy::Proxy;
 use crate::support::{DEADLINE, Options, Relay, wait_until};
 
 pub const TOKEN: &str = "sesame";
@@ -230,67 +230,23 @@ pub fn relay(url: &str, settings: &[(&str, &str)]) -> Relay {
     Relay::start(|options| configure(options, url, settings))
 }
 
-#[derive(Default)]
-struct LinkState {
-    /// Toward the server, and from it.
-    held: [AtomicBool; 2],
-    delay_ms: AtomicU64,
-}
-
-/// Forwards TCP connections. Held bytes arrive late, as they do when a partition heals.
-pub struct Link {
-    address: SocketAddr,
-    state: Arc<LinkState>,
-}
+/// A proxy in front of a NATS server.
+pub struct Link(Proxy);
 
 impl Link {
     pub fn to(server: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let link = Self { address: listener.local_addr().unwrap(), state: Arc::default() };
-        let state = Arc::clone(&link.state);
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let Ok(server) = TcpStream::connect(server) else { continue };
-                let up = (client.try_clone().unwrap(), server.try_clone().unwrap());
-                for (direction, (from, to)) in [up, (server, client)].into_iter().enumerate() {
-                    let state = Arc::clone(&state);
-                    thread::spawn(move || forward(from, to, &state, direction));
-                }
-            }
-        });
-        link
+        Self(Proxy::to(server).without_half_close())
     }
 
     pub fn url(&self) -> String {
         format!("nats://{}", self.address)
     }
-
-    pub fn hold(&self, toward_server: bool, from_server: bool) {
-        self.state.held[0].store(toward_server, Ordering::SeqCst);
-        self.state.held[1].store(from_server, Ordering::SeqCst);
-    }
-
-    pub fn release(&self) {
-        self.hold(false, false);
-    }
-
-    pub fn delay(&self, ms: u64) {
-        self.state.delay_ms.store(ms, Ordering::SeqCst);
-    }
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, state: &LinkState, direction: usize) {
-    let _ = to.set_nodelay(true);
-    let mut buffer = vec![0; 64 << 10];
-    loop {
-        let count = from.read(&mut buffer).unwrap_or(0);
-        thread::sleep(Duration::from_millis(state.delay_ms.load(Ordering::SeqCst)));
-        while state.held[direction].load(Ordering::SeqCst) {
-            thread::sleep(Duration::from_millis(10));
-        }
-        if count == 0 || to.write_all(&buffer[..count]).is_err() {
-            let _ = to.shutdown(Shutdown::Both);
-            return;
-        }
+impl Deref for Link {
+    type Target = Proxy;
+
+    fn deref(&self) -> &Proxy {
+        &self.0
     }
 }

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::chromium::Chromium;
 use crate::support::http::encode;
+use crate::support::proxy::Proxy;
 use crate::support::*;
-use crate::wire::Wire;
 
 /// A browser takes its time to start, and seconds to reconnect.
 const REPORT_DEADLINE: Duration = Duration::from_secs(90);
@@ -148,7 +148,7 @@ fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
     let opened = session_event("opened", "session.opened", json!({}), Value::Null);
     let wants = json!({"types": "task.*", "delivery_mode": "at_least_once"});
     post(&[opened, session_event("wants", "subscription.requested", wants, Value::Null)]);
-    let wire = Wire::to(relay.address());
+    let wire = Proxy::narrow(relay.address());
     let _browser = open_at(&program, &desk, &relay, wire.address, "&session=page");
     let mut next = move |wanted: &str| loop {
         let told = desk.next("session");

@@ -82,7 +82,7 @@ impl<F: FnMut() -> Vec<View>> Trial<F> {
         let clients = (self.views)().len() as u64 / 2;
         let replays = |sites: &[Site; 2]| sites.each_ref().map(|site| site.relay.metric("replays", ""));
         let before = replays(&self.sites);
-        self.sites.iter().flat_map(Site::wires).for_each(|wire| wire.set_stalled(true));
+        self.sites.iter().flat_map(Site::wires).for_each(|wire| wire.hold(true, true));
         let (batch, mut published) = ((BODY_BYTES / BURST_EVENT_BYTES) as u64, 0);
         while replays(&self.sites).iter().zip(before).any(|(now, before)| now - before < clients) {
             assert!(published < 2000, "60 MB did not fill the clients' queues");
@@ -90,7 +90,7 @@ impl<F: FnMut() -> Vec<View>> Trial<F> {
             self.sites.iter().for_each(|site| site.relay.publish(&events));
             published += batch;
         }
-        self.sites.iter().flat_map(Site::wires).for_each(|wire| wire.set_stalled(false));
+        self.sites.iter().flat_map(Site::wires).for_each(|wire| wire.release());
         self.check("a stall");
         let [plain, compressed] = self.sites.each_ref().map(|site| site.relay.metric("compression_input_bytes", ""));
         assert!(plain == 0 && compressed > 0, "only one relay compresses");

@@ -8,7 +8,6 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::port::ReservedPort;
 use crate::support::*;
 use crate::tool::{self, Program};
 
@@ -19,7 +18,7 @@ pub const CADDY_OFFLINE: &str = "admin off\n auto_https off\n persist_config off
 #[derive(Debug)]
 pub struct DefaultProxy {
     program: Program,
-    port: ReservedPort,
+    address: SocketAddr,
     directory: PathBuf,
 }
 
@@ -54,14 +53,14 @@ impl DefaultProxy {
     }
 
     fn start(name: &str, command: impl FnOnce(&Path, SocketAddr) -> Command) -> Self {
-        let (port, directory) = (ReservedPort::new(), scratch_directory(name));
-        let program = Program::start(command(&directory, port.address()).stderr(Stdio::null()));
-        wait_until(&format!("{name} listens"), || TcpStream::connect(port.address()).is_ok());
-        Self { program, port, directory }
+        let (address, directory) = (free_address(), scratch_directory(name));
+        let program = Program::start(command(&directory, address).stderr(Stdio::null()));
+        wait_until(&format!("{name} listens"), || TcpStream::connect(address).is_ok());
+        Self { program, address, directory }
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.port.address()
+        self.address
     }
 }
 

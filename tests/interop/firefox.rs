@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::port::ReservedPort;
 use crate::support::*;
 use crate::tool;
 
@@ -21,11 +20,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub struct Firefox {
     driver: Child,
-    port: ReservedPort,
+    address: SocketAddr,
     session: String,
     home: PathBuf,
     /// The proxy for all addresses except loopback. Nothing listens there.
-    proxy: ReservedPort,
+    proxy: SocketAddr,
 }
 
 impl Firefox {
@@ -36,14 +35,14 @@ impl Firefox {
     }
 
     pub fn open(relay: &Relay, url: &str) -> Self {
-        let (port, home) = (ReservedPort::new(), scratch_directory("firefox"));
+        let (address, home) = (free_address(), scratch_directory("firefox"));
         let mut command = tool::command("geckodriver", relay);
-        command.args(["--host", "127.0.0.1", "--port", &port.address().port().to_string(), "--websocket-port", "0"]);
+        command.args(["--host", "127.0.0.1", "--port", &address.port().to_string(), "--websocket-port", "0"]);
         command.arg("--profile-root").arg(&home).env("HOME", &home).env("MOZ_CRASHREPORTER_DISABLE", "1");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
         let driver = command.spawn().expect("geckodriver starts");
-        let mut firefox = Self { driver, port, session: String::new(), home, proxy: ReservedPort::new() };
-        wait_until("geckodriver listens", || TcpStream::connect(firefox.port.address()).is_ok());
+        let mut firefox = Self { driver, address, session: String::new(), home, proxy: free_address() };
+        wait_until("geckodriver listens", || TcpStream::connect(firefox.address).is_ok());
         let options = json!({"binary": binary(), "args": ["-headless"], "prefs": firefox.offline_preferences()});
         let session = firefox.post("", &json!({"capabilities": {"alwaysMatch": {"moz:firefoxOptions": options}}}));
         firefox.session = format!("/{}", session["sessionId"].as_str().unwrap());
@@ -59,7 +58,7 @@ impl Firefox {
 
     /// Turns off Firefox's own traffic, and sends whatever remains to a closed loopback port.
     fn offline_preferences(&self) -> Value {
-        let port = self.proxy.address().port();
+        let port = self.proxy.port();
         json!({
             "network.proxy.type": 1,
             "network.proxy.http": "127.0.0.1",
@@ -89,7 +88,7 @@ impl Firefox {
     /// Sends a WebDriver command to the session, and returns its value.
     #[track_caller]
     fn post(&self, path: &str, body: &Value) -> Value {
-        let (address, body) = (self.port.address(), body.to_string());
+        let (address, body) = (self.address, body.to_string());
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         let headers = format!("Host: {address}\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());

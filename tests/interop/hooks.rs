@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::port::ReservedPort;
+use crate::support::port::free_port;
 use crate::support::*;
 
 pub const TOKEN: &str = "sesame-token";
@@ -98,8 +98,8 @@ struct Setup {
     agent: &'static str,
     home: Home,
     relay: Relay,
-    /// Keeps other tests from taking the relay's port while the relay is down.
-    port: ReservedPort,
+    /// The relay's port, which stays reserved while the relay is down.
+    port: u16,
 }
 
 impl Setup {
@@ -110,9 +110,9 @@ impl Setup {
     }
 
     fn with(agent: &'static str, configure: impl FnOnce(&mut Options)) -> Self {
-        let port = ReservedPort::new();
+        let port = free_port();
         let relay = Relay::start(|options| {
-            configure(options.env("AEP_VALIDATE", "strict").env("AEP_PORT", port.address().port()));
+            configure(options.env("AEP_VALIDATE", "strict").env("AEP_PORT", port));
         });
         Self { agent, home: Home::new(), relay, port }
     }
@@ -176,7 +176,7 @@ impl Setup {
 
     /// Starts a new relay on the port of one that was killed.
     fn restart(&mut self, configure: impl FnOnce(&mut Options)) {
-        let port = self.port.address().port();
+        let port = self.port;
         self.relay = Relay::start(|options| configure(options.token(TOKEN).env("AEP_PORT", port)));
     }
 

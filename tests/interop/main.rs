@@ -42,7 +42,6 @@ mod namespace;
 #[cfg(feature = "client")]
 mod notify;
 mod openapi;
-mod port;
 mod promtool;
 #[cfg(feature = "client")]
 mod proxies;
@@ -57,4 +56,3 @@ mod test_data;
 mod tls;
 mod tool;
 mod watch;
-mod wire;

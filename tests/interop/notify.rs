@@ -13,7 +13,6 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::{Value, json};
 
 use crate::hooks::{Home, TOKEN};
-use crate::port::ReservedPort;
 use crate::python;
 use crate::support::wait::wait_within;
 use crate::support::*;
@@ -70,8 +69,8 @@ pub struct Ntfy {
 }
 
 impl Ntfy {
-    pub fn start(port: &ReservedPort) -> Self {
-        let (address, config) = (port.address(), scratch("ntfy.yml"));
+    pub fn start(address: SocketAddr) -> Self {
+        let config = scratch("ntfy.yml");
         fs::write(
             &config,
             format!("listen-http: \"{address}\"\nlog-level: error\nvisitor-request-limit-burst: 100000\n"),
@@ -186,11 +185,11 @@ fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     if !tool::has_conda_programs(&["ntfy"]) {
         return;
     }
-    let (relay, port) = (start_relay(), ReservedPort::new());
+    let (relay, ntfy_address) = (start_relay(), free_address());
     let started = agent_says("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
     relay.publish(&[started, question("earlier", 0), failure("earlier", 1)]);
     let file = scratch("state");
-    let (to, state) = (format!("http://{}/agents", port.address()), format!("--state={}", file.display()));
+    let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
     let arguments = ["--format=ntfy", "--link=https://relay.example/aep/", "--after=0", &state];
     let notify = Notify::start(&relay, &to, &arguments);
 
@@ -200,7 +199,7 @@ fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     wait_until("notify has the question", || fs::read_to_string(&file).unwrap().contains("quick-0"));
     relay.publish(&[agent_says("quick", 1, "attention.answered", json!({"subject": "quick-0"}))]);
     wait_until("notify has the answer", || !fs::read_to_string(&file).unwrap().contains("quick-0"));
-    let mut ntfy = Ntfy::start(&port);
+    let mut ntfy = Ntfy::start(ntfy_address);
     let message = ntfy.message();
     assert_eq!((&message["title"], &message["priority"]), (&json!("1 question is waiting"), &json!(4)));
     assert_eq!(message["message"], "coder in api\\r ↵ X-Email: a@b.example is waiting for an answer");
@@ -230,9 +229,9 @@ fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_resta
     if !tool::has_conda_programs(&["ntfy"]) {
         return;
     }
-    let (relay, port, file) = (start_relay(), ReservedPort::new(), scratch("state"));
-    let mut ntfy = Ntfy::start(&port);
-    let (to, state) = (format!("http://{}/agents", port.address()), format!("--state={}", file.display()));
+    let (relay, ntfy_address, file) = (start_relay(), free_address(), scratch("state"));
+    let mut ntfy = Ntfy::start(ntfy_address);
+    let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
     let start = || Notify::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
     let notify = start();
     relay.publish(&[question("single", 0)]);
@@ -382,16 +381,17 @@ fn webhooks_are_signed_and_resume_in_order() {
 
 #[test]
 fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_404() {
-    let (port, (address, posts)) = (ReservedPort::new(), start_receiver());
+    let relay_address = free_address();
+    let (address, posts) = start_receiver();
     let start = || {
         Relay::start(|options| {
-            options.token(TOKEN).env("AEP_PORT", port.address().port());
+            options.token(TOKEN).env("AEP_PORT", relay_address.port());
         })
     };
     let mut relay = start();
     let _notify = Notify::start(&relay, &format!("http://{address}/"), &["--format=slack", "--after=0"]);
     relay.kill();
-    let proxy = TcpListener::bind(port.address()).unwrap();
+    let proxy = TcpListener::bind(relay_address).unwrap();
     // On Linux, the read timeout also limits `accept`.
     socket2::SockRef::from(&proxy).set_read_timeout(Some(DEADLINE)).unwrap();
     let (mut request, _) = proxy.accept().expect("notify reconnects");

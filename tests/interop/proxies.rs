@@ -5,7 +5,7 @@ mod proxy_protocol;
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -43,8 +43,8 @@ impl Proxy {
         lines: &[(&str, &str)],
         command: impl FnOnce(&Path, &str) -> Command,
     ) -> Self {
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [address, tls_address] = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+        let address = free_address();
+        let tls_address = free_address();
         let directory = crate::support::scratch_directory(name);
         let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=relay.example \
                          -addext subjectAltName=IP:127.0.0.1 -keyout tls.pem.key -out tls.pem";
@@ -58,7 +58,6 @@ impl Proxy {
         }
         let log = File::create(directory.join("output.log")).unwrap();
         let mut command = command(&directory, &site);
-        drop(listeners);
         let child = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let proxy = Self { child, address, tls_address, directory };
         wait_until("the proxy listens", || {

@@ -5,9 +5,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::support::proxy::Proxy;
 use crate::support::*;
 use crate::tool::{self, Program};
-use crate::wire::Wire;
 
 /// The interpreter that has the SDK.
 #[track_caller]
@@ -234,7 +234,8 @@ fn everything_held_can_be_asked_for_without_naming_it() {
 fn a_consumer_of_thousands_of_sessions_gets_the_questions_that_it_missed_while_disconnected() {
     let Some(python) = interpreter() else { return };
     let relay = Relay::start(|options| _ = options.with_old_sessions().env("AEP_CORES", 4));
-    let (wire, active) = (Wire::to(relay.address()), old_sessions::COUNT - old_sessions::BATCH..old_sessions::COUNT);
+    let (wire, active) =
+        (Proxy::narrow(relay.address()), old_sessions::COUNT - old_sessions::BATCH..old_sessions::COUNT);
     let mut command = consumer(&python, &relay, "blocking", old_sessions::COUNT + active.len(), Some(&json!("all")));
     let mut program = Program::start(command.env("RELAY_URL", format!("http://{}", wire.address)));
     (0..old_sessions::COUNT).for_each(|_| assert_eq!(next_seq(&mut program), 0));

@@ -6,6 +6,7 @@ mod launchd;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -13,25 +14,24 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 use crate::hooks::{Home, PATIENT};
-use crate::port::ReservedPort;
 use crate::support::*;
 use crate::tool::Program;
 
 /// A user with Qwen Code, and a port for the relay.
 struct Machine {
     home: Home,
-    port: ReservedPort,
+    address: SocketAddr,
 }
 
 impl Machine {
     fn new() -> Self {
         let home = Home::new();
         fs::create_dir(home.0.join(".qwen")).unwrap();
-        Self { home, port: ReservedPort::new() }
+        Self { home, address: free_address() }
     }
 
     fn port_flag(&self) -> String {
-        format!("--port={}", self.port.address().port())
+        format!("--port={}", self.address.port())
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
@@ -154,24 +154,24 @@ fn running_setup_again_changes_only_the_choices_that_are_given() {
     assert!(
         printed.contains("--format slack") && printed.contains("--link https://laptop.example --finished --after 9s")
     );
-    let url = format!("--url http://{} ", machine.port.address());
+    let url = format!("--url http://{} ", machine.address);
     assert!(machine.hook_command(".qwen/settings.json").contains(&url));
 
     // An agent that is installed later gets the chosen flags.
     fs::create_dir(machine.home.0.join(".claude")).unwrap();
-    let other = ReservedPort::new();
-    let printed = succeeded(machine.run(&["setup", "--no-link", &format!("--port={}", other.address().port())]));
+    let other = free_address();
+    let printed = succeeded(machine.run(&["setup", "--no-link", &format!("--port={}", other.port())]));
     assert!(printed.contains("--finished") && !printed.contains("--link"), "{printed}");
     for settings in [".qwen/settings.json", ".claude/settings.json"] {
         let command = machine.hook_command(settings);
-        assert!(command.contains(&other.address().to_string()) && command.ends_with("token' --keep-pii"), "{command}");
+        assert!(command.contains(&other.to_string()) && command.ends_with("token' --keep-pii"), "{command}");
     }
 
     assert!(!succeeded(machine.run(&["setup", "--no-notify", "--agent=claude-code"])).contains("--finished"));
     succeeded(machine.run(&["setup"]));
     assert_eq!(machine.read(".qwen/settings.json"), "{}\n");
     succeeded(machine.home.aep_relay(&["setup", "--agent=all"]).env("AEP_PORT", "1").output().unwrap());
-    assert!(machine.hook_command(".qwen/settings.json").contains(&other.address().to_string()));
+    assert!(machine.hook_command(".qwen/settings.json").contains(&other.to_string()));
     assert_eq!((machine.token(), machine.read(".config/aep-relay/relay.toml")), (token, "cores = 2\n".to_owned()));
 }
 
@@ -213,15 +213,15 @@ fn damaged_choices_and_edited_hooks_lose_nothing() {
     assert!(printed.contains("--to-file"), "{printed}");
     assert_eq!(machine.read(".config/aep-relay/notify.url"), "https://ntfy.example/secret-topic\n");
     assert_eq!(machine.read(".qwen/settings.json"), edited);
-    let other = ReservedPort::new();
-    succeeded(machine.run(&["setup", &format!("--port={}", other.address().port())]));
-    let moved = edited.replace(&machine.port.address().to_string(), &other.address().to_string());
+    let other = free_address();
+    succeeded(machine.run(&["setup", &format!("--port={}", other.port())]));
+    let moved = edited.replace(&machine.address.to_string(), &other.to_string());
     assert_eq!(machine.read(".qwen/settings.json"), moved);
 
-    let split = moved.replacen(&other.address().to_string(), "team.example", 1);
+    let split = moved.replacen(&other.to_string(), "team.example", 1);
     fs::write(machine.home.0.join(".qwen/settings.json"), split).unwrap();
     failed(machine.run(&["setup"]), "only some hooks");
-    let elsewhere = moved.replace(&other.address().to_string(), "team.example");
+    let elsewhere = moved.replace(&other.to_string(), "team.example");
     fs::write(machine.home.0.join(".qwen/settings.json"), &elsewhere).unwrap();
     assert!(succeeded(machine.run(&["setup"])).contains("still publishes to http://team.example"));
     assert_eq!(machine.read(".qwen/settings.json"), elsewhere);
@@ -298,7 +298,7 @@ fn invalid_choices_are_explained_and_change_nothing() {
 fn client_commands_send_the_token_of_setup_only_to_its_relay() {
     let machine = Machine::new();
     let _relay = machine.start_relay(&machine.set_up(&[]));
-    let port = machine.port.address().port();
+    let port = machine.address.port();
     succeeded(machine.run(&["check", &machine.port_flag()]));
     let tail = ["tail", "--from=all", "--no-follow", &format!("--url=http://localhost:{port}/")];
     assert!(succeeded(machine.run(&tail)).contains("canary"));
@@ -377,15 +377,13 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
 fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
     let machine = Machine::new();
     let _relay = machine.start_relay(&machine.set_up(&[&format!("--hook-flags={PATIENT}")]));
-    let (open, closed) = (Relay::plain(), ReservedPort::new());
+    let (open, closed) = (Relay::plain(), free_address());
     let protected = Relay::start(|options| {
         options.token("another-token");
     });
-    for (address, explanation) in [
-        (open.address(), "requires no token"),
-        (protected.address(), "refuses the token"),
-        (closed.address(), "does not answer"),
-    ] {
+    for (address, explanation) in
+        [(open.address(), "requires no token"), (protected.address(), "refuses the token"), (closed, "does not answer")]
+    {
         let output = in_terminal(&machine.home, &format!("setup --yes --link http://{address}")).output().unwrap();
         assert!(!String::from_utf8_lossy(&output.stdout).contains('█'));
         failed(output, explanation);

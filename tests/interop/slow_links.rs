@@ -11,9 +11,9 @@ use serde_json::json;
 
 use crate::hooks::TOKEN;
 use crate::support::program::{expect_success, find_or_skip};
+use crate::support::proxy::Proxy;
 use crate::support::wait::wait_within;
 use crate::support::*;
-use crate::wire::Wire;
 use crate::{namespace, tool};
 
 /// Bytes per second of a 1 Mbit/s link.
@@ -57,11 +57,11 @@ impl Drop for ClientProcess {
     }
 }
 
-fn relay_with_wire() -> (Relay, Wire) {
+fn relay_with_wire() -> (Relay, Proxy) {
     let relay = Relay::start(|options| {
         options.token(TOKEN).env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", scratch_directory("data").display());
     });
-    let wire = Wire::to(relay.address());
+    let wire = Proxy::narrow(relay.address());
     (relay, wire)
 }
 
@@ -113,12 +113,12 @@ fn pub_waits_while_its_upload_is_paused() {
     let (_relay, wire) = relay_with_wire();
     let file = scratch("paused.json");
     fs::write(&file, event("s", 0).text("pad", &"x".repeat(7_000_000)).build()).unwrap();
-    wire.set_stalled(true);
+    wire.hold(true, true);
     let mut publisher = ClientProcess::command(&["pub", file.to_str().unwrap()], wire.address);
     wait_until("the upload begins", || wire.has_connected());
     let paused = Instant::now();
     wait_within(RECOVERY, "the pause is over", || paused.elapsed() > Duration::from_secs(20));
-    wire.set_stalled(false);
+    wire.release();
     assert!(publisher.child.wait().unwrap().success());
     assert_eq!(publisher.log(), "");
 }

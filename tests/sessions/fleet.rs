@@ -1,13 +1,13 @@
 //! A relay with example workers, which reach it through a proxy that can cut their connections.
 
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::fs;
+use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
-use std::{fs, io, thread};
 
 use serde_json::{Value, json};
 
 use crate::client::{Server, task, task_with, with};
+use crate::support::proxy::Proxy;
 use crate::support::{Options, program, wait_until};
 
 /// Runs the worker with a `handle` that records each run, and can crash, post a result or wait until the
@@ -81,7 +81,7 @@ impl Fleet {
         }
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Server::start(|options| configure(options, &port, settings));
-        let proxy = Proxy::to(server.address());
+        let proxy = Proxy::to(server.address()).without_half_close();
         Some(Self { workers: Vec::new(), server, examples: EXAMPLES.to_owned(), port, settings, proxy, python })
     }
 
@@ -92,12 +92,11 @@ impl Fleet {
 
     /// Closes the workers' connections, and refuses new ones until [`Self::restore_connections`].
     pub fn cut_connections(&self) {
-        let open = self.proxy.connections.lock().unwrap().take();
-        open.into_iter().flatten().for_each(|connection| _ = connection.shutdown(Shutdown::Both));
+        self.proxy.cut_and_reject();
     }
 
     pub fn restore_connections(&self) {
-        self.proxy.connections.lock().unwrap().get_or_insert_default();
+        self.proxy.accept();
     }
 
     /// Returns the number of open event streams.
@@ -182,32 +181,4 @@ pub fn job(name: &str) -> Value {
 /// Returns the job `first` and `count` short ones.
 pub fn jobs(first: &str, count: usize) -> Vec<Value> {
     std::iter::once(job(first)).chain((0..count).map(|number| job(&format!("short{number}")))).collect()
-}
-
-/// A TCP proxy. It has no list of connections while it refuses them.
-struct Proxy {
-    address: SocketAddr,
-    connections: Arc<Mutex<Option<Vec<TcpStream>>>>,
-}
-
-impl Proxy {
-    fn to(relay: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy =
-            Self { address: listener.local_addr().unwrap(), connections: Arc::new(Mutex::new(Some(Vec::new()))) };
-        let connections = Arc::clone(&proxy.connections);
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let mut connections = connections.lock().unwrap();
-                let Some(open) = connections.as_mut() else { continue };
-                let Ok(server) = TcpStream::connect(relay) else { continue };
-                open.push(client.try_clone().unwrap());
-                for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)]
-                {
-                    thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
-                }
-            }
-        });
-        proxy
-    }
 }

@@ -15,6 +15,8 @@ pub mod port;
 pub mod postgres;
 #[allow(dead_code, reason = "only some suites run other programs")]
 pub mod program;
+#[allow(dead_code, unused_imports, reason = "each suite injects only some faults")]
+pub mod proxy;
 mod relay;
 #[allow(dead_code, reason = "only some suites send commands")]
 pub mod routing;

@@ -112,7 +112,9 @@ fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<Link>], flee
             KillNats => servers[server].restart(),
             PauseRelay => fleet.relays[victim].signal("CONT"),
             PauseNats => servers[server].signal("CONT"),
-            PartitionRelay | PartitionNats => fleet.links.iter().chain(routes).flatten().for_each(Link::release),
+            PartitionRelay | PartitionNats => {
+                fleet.links.iter().chain(routes).flatten().for_each(|link| link.release())
+            }
         }
     }
     fleet.await_recovery(&mut workload);

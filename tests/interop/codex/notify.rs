@@ -11,7 +11,6 @@ use crate::devtools::Page;
 use crate::hooks::{Home, PATIENT};
 use crate::namespace::assert_isolated;
 use crate::notify::{Notify, Ntfy};
-use crate::port::ReservedPort;
 use crate::support::*;
 use crate::tool::has_conda_programs;
 
@@ -46,7 +45,7 @@ fn inside_the_network_namespace() {
         options.token(token.trim()).env("AEP_PORT", 8787);
     });
     configure_codex(&home, model);
-    let mut ntfy = Ntfy::start(&ReservedPort::new());
+    let mut ntfy = Ntfy::start(free_address());
     let to = format!("http://{}/agents", ntfy.address);
     let notify = Notify::start(&relay, &to, &["--format=ntfy", "--link=http://127.0.0.1:8787"]);
     let project = home.0.join("shop");

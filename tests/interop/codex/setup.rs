@@ -11,7 +11,6 @@ use crate::devtools::Page;
 use crate::hooks::{Home, PATIENT};
 use crate::namespace::assert_isolated;
 use crate::notify::Ntfy;
-use crate::port::ReservedPort;
 use crate::setup::{failed, in_terminal, succeeded};
 use crate::support::*;
 use crate::tool::has_conda_programs;
@@ -99,7 +98,7 @@ fn inside_the_network_namespace() {
     fs::create_dir(&runtime.0).unwrap();
     let mut systemd = Some(UserSystemd::start(&home, &runtime));
     let (model, _tool_outputs) = start_model();
-    let mut ntfy = Ntfy::start(&ReservedPort::new());
+    let mut ntfy = Ntfy::start(free_address());
     let codex = PathBuf::from(std::env::var_os("AEP_CODEX").unwrap());
     let data = home.0.join("100% \"$HOME\" \\ é");
     let as_user = |mut command: Command| {

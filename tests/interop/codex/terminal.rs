@@ -11,7 +11,7 @@ use super::{CONFIG, has_codex, trusted_hooks};
 use crate::agents::{AWAY, ModelReply, ScriptedModel, TerminalAgent};
 use crate::namespace;
 use crate::notify::{Notify, Ntfy};
-use crate::port::ReservedPort;
+use crate::support::free_address;
 use crate::tool::has_conda_programs;
 
 #[test]
@@ -80,7 +80,7 @@ fn presence_inside_the_network_namespace() {
 fn notifications_inside_the_network_namespace() {
     let config = CONFIG.replace("[features]", "[features]\ndefault_mode_request_user_input = true");
     let (mut codex, model) = start(&format!("approvals_reviewer = \"auto_review\"\n{config}"), "go");
-    let mut ntfy = Ntfy::start(&ReservedPort::new());
+    let mut ntfy = Ntfy::start(free_address());
     let flags = ["--format=ntfy", "--link=http://127.0.0.1:8787", "--after=0s", "--capture=redacted"];
     let _notify = Notify::start(&codex.relay, &format!("http://{}/agents", ntfy.address), &flags);
     let mut expect_message = |parts: [&str; 2]| {

@@ -8,11 +8,11 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::port::ReservedPort;
 use crate::python;
+use crate::support::port::free_port;
+use crate::support::proxy::Proxy;
 use crate::support::*;
 use crate::tool::{self, Program};
-use crate::wire::Wire;
 
 /// The distinct events of each session, in order.
 type Sessions = BTreeMap<String, Vec<Value>>;
@@ -68,15 +68,15 @@ impl Ledger {
 #[test]
 fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
     let Some(python) = python::interpreter() else { return };
-    let (port, directory) = (ReservedPort::new(), scratch_directory("follow"));
+    let (port, directory) = (free_port(), scratch_directory("follow"));
     let start_relay = || {
         Relay::start(|options| {
-            options.token("sesame").env("AEP_PORT", port.address().port());
+            options.token("sesame").env("AEP_PORT", port);
             options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.join("data").display());
         })
     };
     let (mut relay, mut ledger) = (start_relay(), Ledger::default());
-    let wire = Wire::to(relay.address());
+    let wire = Proxy::narrow(relay.address());
     let mut command = example(&python, &relay, wire.address, &directory);
     ledger.publish(&relay, &numbered("old", 0..10));
     let mut program = Program::start(&mut command);

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::default_proxies::DefaultProxy;
-use crate::port::ReservedPort;
+use crate::support::port::free_port;
+use crate::support::proxy::Proxy;
 use crate::support::*;
-use crate::wire::Wire;
 
 /// The largest request body. A consumer's queue holds 64 KiB more.
 pub const BODY_BYTES: usize = 256 << 10;
@@ -14,20 +14,20 @@ pub const BODY_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct Site {
     pub relay: Relay,
-    pub direct: Wire,
-    pub proxied: Wire,
+    pub direct: Proxy,
+    pub proxied: Proxy,
     pub compression: &'static str,
-    port: ReservedPort,
+    port: u16,
     directory: PathBuf,
     _caddy: DefaultProxy,
 }
 
 impl Site {
     pub fn start(compression: &'static str) -> Self {
-        let (port, directory) = (ReservedPort::new(), scratch_directory("cursors"));
-        let relay = start_relay(compression, &port, &directory);
+        let (port, directory) = (free_port(), scratch_directory("cursors"));
+        let relay = start_relay(compression, port, &directory);
         let caddy = DefaultProxy::caddy(&relay);
-        let (direct, proxied) = (Wire::to(relay.address()), Wire::to(caddy.address()));
+        let (direct, proxied) = (Proxy::narrow(relay.address()), Proxy::narrow(caddy.address()));
         Self { relay, direct, proxied, compression, port, directory, _caddy: caddy }
     }
 
@@ -38,14 +38,14 @@ impl Site {
         })
     }
 
-    pub const fn wires(&self) -> [&Wire; 2] {
+    pub const fn wires(&self) -> [&Proxy; 2] {
         [&self.direct, &self.proxied]
     }
 
     /// Starts the stopped relay again. No client can reconnect until `events` have been published.
     pub fn restart(&mut self, events: &[String]) {
         self.proxied.down_during(|| {
-            self.relay = start_relay(self.compression, &self.port, &self.directory);
+            self.relay = start_relay(self.compression, self.port, &self.directory);
             self.relay.publish(events);
         });
         self.direct.accept();
@@ -58,9 +58,9 @@ impl Drop for Site {
     }
 }
 
-fn start_relay(compression: &str, port: &ReservedPort, directory: &Path) -> Relay {
+fn start_relay(compression: &str, port: u16, directory: &Path) -> Relay {
     Relay::start(|options| {
-        options.env("AEP_PORT", port.address().port()).env("AEP_SNAPSHOT", directory.join("snapshot").display());
+        options.env("AEP_PORT", port).env("AEP_SNAPSHOT", directory.join("snapshot").display());
         options.env("AEP_COMPRESSION", compression).env("AEP_MAX_BODY", BODY_BYTES);
     })
 }

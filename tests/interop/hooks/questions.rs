@@ -236,7 +236,7 @@ fn a_denial_ends_the_call_that_the_question_was_about() {
 #[test]
 fn a_question_can_be_answered_after_its_link_has_gone_silent() {
     let setup = Setup::new("codex");
-    let wire = crate::wire::Wire::to(setup.relay.address());
+    let wire = crate::support::proxy::Proxy::narrow(setup.relay.address());
     let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address)]);
     let claims = || {
         let listed = setup.relay.get("/connections").json();
@@ -271,7 +271,7 @@ fn a_question_stays_open_if_events_are_stuck_in_front_of_another_while_the_netwo
 /// Runs a hook for each of `inputs` during the outage.
 fn answer_after_an_outage(inputs: &[Value]) {
     let setup = Setup::new("codex");
-    let wire = crate::wire::Wire::to(setup.relay.address());
+    let wire = crate::support::proxy::Proxy::narrow(setup.relay.address());
     // The listener takes this hook's timeout, which must expire during the outage.
     let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address), "--timeout=5s"]);
     assert_eq!(setup.respond(&question, &json!({}))["type"], "control.rejected");

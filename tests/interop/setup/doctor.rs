@@ -11,7 +11,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     if !has_conda_programs(&["ntfy"]) {
         return;
     }
-    let (machine, ntfy_port) = (Machine::new(), ReservedPort::new());
+    let (machine, ntfy_address) = (Machine::new(), free_address());
     let expect_problem = |explanation: &str| failed(machine.run(&["doctor"]), explanation);
     // Checks a problem that one file causes, and restores the file.
     let with_file = |path: &str, text: &str, explanation: &str| {
@@ -22,7 +22,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     };
     expect_problem("nothing is set up");
 
-    let notify = format!("--notify=http://{}/agents", ntfy_port.address());
+    let notify = format!("--notify=http://{ntfy_address}/agents");
     let printed = machine.set_up(&[&notify, &format!("--hook-flags={PATIENT}")]);
     with_file(".config/aep-relay/setup.json", "{}", "it is damaged");
     with_file(".config/aep-relay/token", "", "does not hold a token");
@@ -32,7 +32,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
         ("page = false", "without the page"),
         ("host = \"127.0.0.2\"", "the hooks connect to 127.0.0.1"),
         ("cluster-url = \"nats://127.0.0.1:1\"", "cannot be combined"),
-        ("origins = \"https://other.example\"", &format!("add http://{} to origins", machine.port.address())),
+        ("origins = \"https://other.example\"", &format!("add http://{} to origins", machine.address)),
     ] {
         with_file(".config/aep-relay/relay.toml", setting, explanation);
     }
@@ -56,7 +56,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
 
     let mut notifier = machine.start(&printed, "--to-file");
     expect_problem("the test notification was not delivered");
-    let mut ntfy = Ntfy::start(&ntfy_port);
+    let mut ntfy = Ntfy::start(ntfy_address);
     assert!(succeeded(machine.run(&["doctor"])).contains("ok       notify follows the relay"));
     assert_eq!(ntfy.message()["title"], "Test notification");
 

@@ -55,5 +55,5 @@ fn on_macos_setup_loads_and_removes_a_launchd_agent() {
 
     succeeded(mac.run(&["setup", "--remove"]));
     assert!(!machine.home.0.join("Library/LaunchAgents/aep-relay.plist").exists());
-    wait_until("the relay has stopped", || std::net::TcpStream::connect(machine.port.address()).is_err());
+    wait_until("the relay has stopped", || std::net::TcpStream::connect(machine.address).is_err());
 }

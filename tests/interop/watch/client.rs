@@ -10,8 +10,8 @@ use super::STOP_CLOCK;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
+use crate::support::proxy::Proxy;
 use crate::support::*;
-use crate::wire::Wire;
 
 /// Records the events that a dashboard shows, and its gap notices.
 const RECORDER: &str = "window.shown = []; window.gaps = 0;
@@ -50,7 +50,7 @@ fn survives_cut_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
         })
     };
     let mut relay = start_relay(0, 2);
-    let (port, wire) = (relay.address().port(), Wire::to(relay.address()));
+    let (port, wire) = (relay.address().port(), Proxy::narrow(relay.address()));
     publish_round(&relay, 0);
     let mut page = open_dashboard(&program, &relay, wire.address);
     start(&mut page);
@@ -120,7 +120,7 @@ fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
         .map(|number| event(&format!("s{}", number % 4), number / 4).text("pad", &"x".repeat(350)).build())
         .collect();
     relay.publish(&events);
-    let wire = Wire::breaking_every(100_000, relay.address());
+    let wire = Proxy::narrow(relay.address()).closing_after(100_000);
     let mut page = open_dashboard(&program, &relay, relay.address());
     let script = format!(
         "window.client = new RelayClient({{ url: 'http://{}' }});
@@ -214,7 +214,7 @@ fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
     let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
     agent.text(event("s", 0).build());
     agent.sync();
-    let wire = Wire::to(relay.address());
+    let wire = Proxy::narrow(relay.address());
     let mut page = open_dashboard(&program, &relay, wire.address);
     with_client(
         &mut page,
@@ -242,7 +242,7 @@ fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
 fn subscriptions_of_one_client_resume_and_close_independently() {
     let Some(program) = Chromium::find() else { return };
     let relay = Relay::plain();
-    let wire = Wire::to(relay.address());
+    let wire = Proxy::narrow(relay.address());
     relay.publish(&[event("a", 0).build(), event("b", 0).build()]);
     let mut page = open_dashboard(&program, &relay, wire.address);
     with_client(

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::{question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
+use crate::support::proxy::Proxy;
 use crate::support::*;
-use crate::wire::Wire;
 
 const PERMISSION: &str = r#"{"kind":"permission","prompt":"May I push?","options":[{"id":"allow","label":"Allow"}]}"#;
 
@@ -222,7 +222,7 @@ fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events(
             options.env("AEP_MAX_BODY", "1MiB").env("AEP_BUFFER", buffer);
         });
         relay.publish(&[question("s", 0).id("q").data(PERMISSION).build()]);
-        let wire = Wire::to(relay.address());
+        let wire = Proxy::narrow(relay.address());
         let mut page = Page::open(&program, &relay, &format!("http://{}/", wire.address));
         page.wait("the title", "document.title === '(1) aep-relay'");
         page.wait("the page is live", "document.querySelector('#link').dataset.state === 'live'");

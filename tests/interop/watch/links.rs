@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::{ANSWERS_ONLY, permission, question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
+use crate::support::proxy::Proxy;
 use crate::support::*;
-use crate::wire::Wire;
 
 /// The bytes within which a link must offer an answer.
 const BUDGET: usize = 1_000_000;
@@ -59,8 +59,8 @@ fn open_without_link_checks(program: &Path, relay: &Relay) -> Page {
 }
 
 /// Opens a link over a wire that stalls after `BUDGET` bytes.
-fn open_link(page: &mut Page, relay: &Relay, link: &str) -> Wire {
-    let wire = Wire::to(relay.address());
+fn open_link(page: &mut Page, relay: &Relay, link: &str) -> Proxy {
+    let wire = Proxy::narrow(relay.address());
     wire.stall_after(BUDGET);
     page.visit(&format!("http://{}/#{link}", wire.address));
     wire
@@ -68,7 +68,7 @@ fn open_link(page: &mut Page, relay: &Relay, link: &str) -> Wire {
 
 /// Waits for `count` questions that can be answered, and allows the first once the wire has stalled. Returns its id.
 #[track_caller]
-fn allow(page: &mut Page, wire: &Wire, agent: &mut Ws, count: usize) -> Value {
+fn allow(page: &mut Page, wire: &Proxy, agent: &mut Ws, count: usize) -> Value {
     wait_for_count(page, ".choices button:enabled", 2 * count);
     wait_until("the history uses up the budget", || wire.is_spent());
     page.press(ALLOW, "Allow");

@@ -9,8 +9,8 @@ use super::client::{open_dashboard, with_client};
 use super::question;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
+use crate::support::proxy::Proxy;
 use crate::support::*;
-use crate::wire::Wire;
 
 /// Bytes per second of a 1 Mbit/s link.
 const SLOW: u64 = 125_000;
@@ -30,15 +30,15 @@ fn pages_leave_a_silent_link_and_make_progress_on_a_slow_one() {
     });
 }
 
-fn relay_with_wire() -> (Relay, Wire) {
+fn relay_with_wire() -> (Relay, Proxy) {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let wire = Wire::to(relay.address());
+    let wire = Proxy::narrow(relay.address());
     (relay, wire)
 }
 
-fn connected_dashboard(program: &Path, relay: &Relay, wire: &Wire) -> Page {
+fn connected_dashboard(program: &Path, relay: &Relay, wire: &Proxy) -> Page {
     let mut page = open_dashboard(program, relay, wire.address);
     with_client(&mut page, CONNECT);
     page.wait("the client is live", "client.status.state === 'live'");

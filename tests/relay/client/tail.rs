@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::support::proxy::{Proxy, read_http_head};
 
 /// Returns event `seq` of `session`, which happened `second` seconds into a minute.
 fn timed(session: &str, seq: u64, second: u64) -> EventBuilder {
@@ -18,32 +19,18 @@ fn without_extensions(relay: &Relay) -> SocketAddr {
 }
 
 /// Starts a proxy that forwards each request to the address that `route` returns for its first line, or answers 404.
-fn start_proxy(route: impl Fn(&str) -> Option<SocketAddr> + Clone + Send + 'static) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    let serve = move |mut client: TcpStream| -> std::io::Result<()> {
-        let mut reader = BufReader::new(client.try_clone()?);
-        let mut line = String::new();
-        reader.read_line(&mut line)?;
-        let Some(relay) = route(&line) else {
-            reader.lines().map_while(Result::ok).find(String::is_empty);
-            return client.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+fn start_proxy(route: impl Fn(&str) -> Option<SocketAddr> + Send + Sync + 'static) -> SocketAddr {
+    let proxy = Proxy::with_handler(move |mut client| {
+        let head = read_http_head(&mut client.reader)?;
+        let (line, headers) = head.split_once("\r\n").unwrap();
+        let Some(relay) = route(line) else {
+            return client.respond("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         };
         // One request per connection, so that each is inspected.
-        let mut server = TcpStream::connect(relay)?;
-        write!(server, "{line}{}", if line.contains("/socket") { "" } else { "Connection: close\r\n" })?;
-        let mut upstream = server.try_clone()?;
-        thread::spawn(move || std::io::copy(&mut reader, &mut upstream));
-        let _reset = std::io::copy(&mut server, &mut client);
-        client.shutdown(std::net::Shutdown::Both)
-    };
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let serve = serve.clone();
-            thread::spawn(move || serve(client));
-        }
+        let close = if line.contains("/socket") { "" } else { "Connection: close\r\n" };
+        client.forward(relay, format!("{line}\r\n{close}{headers}").as_bytes())
     });
-    address
+    proxy.detach()
 }
 
 #[track_caller]

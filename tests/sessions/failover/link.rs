@@ -1,13 +1,15 @@
 //! A TCP proxy between a relay and PostgreSQL that can delay traffic or break a connection at a `COMMIT`.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::io::{self, Write};
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use memchr::memmem;
 use serde_json::Value;
+
+use crate::support::proxy::{Direction, Pipe, Proxy};
 
 /// The end of the client's statement, and also the tag in the server's reply.
 const COMMIT: &[u8] = b"COMMIT\0";
@@ -18,96 +20,84 @@ pub enum Trap {
     CutBefore,
     /// Closes the connection instead of forwarding the server's reply to the `COMMIT`.
     CutAfter,
-    /// Holds the `COMMIT` and all later traffic until [`Link::release`].
+    /// Holds the `COMMIT` and all later traffic until the link is released.
     Hold,
 }
 
-#[derive(Default)]
-struct State {
-    /// Whether traffic to the server and from the server is held.
-    held: [bool; 2],
-    /// The trap, and the id of the event whose transaction triggers it.
-    trap: Option<(Trap, String)>,
+struct ArmedTrap {
+    trap: Trap,
+    /// The id of the event whose transaction triggers the trap.
+    event_id: String,
 }
 
-#[derive(Clone)]
+impl ArmedTrap {
+    /// Returns the offset of the `COMMIT` in `bytes` that triggers the trap. `has_event` records whether this
+    /// connection has sent the event.
+    fn find_commit(&self, bytes: &[u8], direction: Direction, has_event: &AtomicBool) -> Option<usize> {
+        if direction == Direction::ToServer && memmem::find(bytes, self.event_id.as_bytes()).is_some() {
+            has_event.store(true, Ordering::SeqCst);
+        }
+        let watched = if self.trap == Trap::CutAfter { Direction::ToClient } else { Direction::ToServer };
+        if direction != watched || !has_event.load(Ordering::SeqCst) {
+            return None;
+        }
+        memmem::find(bytes, COMMIT)
+    }
+}
+
 pub struct Link {
     pub port: u16,
-    shared: Arc<(Mutex<State>, Condvar)>,
+    proxy: Proxy,
+    armed: Arc<Mutex<Option<ArmedTrap>>>,
 }
 
 impl Link {
     pub fn to(server_port: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let link = Self { port: listener.local_addr().unwrap().port(), shared: Arc::default() };
-        let accepting = link.clone();
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let Ok(server) = TcpStream::connect(("127.0.0.1", server_port)) else { continue };
-                let has_event = Arc::new(AtomicBool::new(false));
-                let up = (client.try_clone().unwrap(), server.try_clone().unwrap());
-                for (from_server, (from, to)) in [(false, up), (true, (server, client))] {
-                    let (link, has_event) = (accepting.clone(), Arc::clone(&has_event));
-                    thread::spawn(move || link.forward(from, to, from_server, &has_event));
-                }
-            }
+        let armed = Arc::new(Mutex::new(None));
+        let shared = Arc::clone(&armed);
+        let proxy = Proxy::with_handler(move |client| {
+            let (to_server, to_client) = client.connect(("127.0.0.1", server_port))?;
+            let has_event = AtomicBool::new(false);
+            thread::scope(|scope| {
+                scope.spawn(|| forward(to_server, &shared, &has_event));
+                forward(to_client, &shared, &has_event)
+            })
         });
-        link
-    }
-
-    /// Holds traffic without closing any connection, as a network partition does.
-    pub fn hold(&self, to_server: bool, from_server: bool) {
-        self.shared.0.lock().unwrap().held = [to_server, from_server];
-        self.shared.1.notify_all();
-    }
-
-    pub fn release(&self) {
-        self.hold(false, false);
+        Self { port: proxy.address.port(), proxy: proxy.without_half_close(), armed }
     }
 
     /// Sets a trap for the transaction that stores `event`.
     pub fn arm(&self, trap: Trap, event: &Value) {
-        self.shared.0.lock().unwrap().trap = Some((trap, event["id"].as_str().unwrap().to_owned()));
+        let event_id = event["id"].as_str().unwrap().to_owned();
+        *self.armed.lock().unwrap() = Some(ArmedTrap { trap, event_id });
     }
 
     pub fn is_armed(&self) -> bool {
-        self.shared.0.lock().unwrap().trap.is_some()
+        self.armed.lock().unwrap().is_some()
     }
+}
 
-    /// Returns the trap that `bytes` trigger, with the offset of the `COMMIT`, and disarms it.
-    fn spring(&self, bytes: &[u8], from_server: bool, has_event: &AtomicBool) -> Option<(Trap, usize)> {
-        let mut state = self.shared.0.lock().unwrap();
-        let (trap, id) = state.trap.clone()?;
-        if !from_server && memmem::find(bytes, id.as_bytes()).is_some() {
-            has_event.store(true, Ordering::SeqCst);
-        }
-        if !has_event.load(Ordering::SeqCst) || from_server != (trap == Trap::CutAfter) {
-            return None;
-        }
-        let offset = memmem::find(bytes, COMMIT)?;
-        *state = State { held: [trap == Trap::Hold; 2], trap: None };
-        Some((trap, offset))
-    }
+impl Deref for Link {
+    type Target = Proxy;
 
-    fn forward(&self, mut from: TcpStream, mut to: TcpStream, from_server: bool, has_event: &AtomicBool) {
-        let _ = to.set_nodelay(true);
-        let mut buffer = vec![0; 64 << 10];
-        loop {
-            let count = from.read(&mut buffer).unwrap_or(0);
-            let mut bytes = &buffer[..count];
-            if let Some((trap, offset)) = self.spring(bytes, from_server, has_event) {
-                let _ = to.write_all(&bytes[..offset]);
-                if trap != Trap::Hold {
-                    break;
-                }
-                bytes = &bytes[offset..];
-            }
-            let (state, changed) = &*self.shared;
-            drop(changed.wait_while(state.lock().unwrap(), |state| state.held[usize::from(from_server)]).unwrap());
-            if count == 0 || to.write_all(bytes).is_err() {
-                break;
-            }
-        }
-        let _ = to.shutdown(Shutdown::Both);
+    fn deref(&self) -> &Proxy {
+        &self.proxy
     }
+}
+
+/// Forwards one direction of a connection, and applies the trap when its `COMMIT` arrives.
+fn forward(pipe: Pipe, armed: &Mutex<Option<ArmedTrap>>, has_event: &AtomicBool) -> io::Result<()> {
+    pipe.forward_with(|writer, bytes| {
+        let mut armed = armed.lock().unwrap();
+        let Some(offset) = armed.as_ref().and_then(|trap| trap.find_commit(bytes, writer.direction, has_event)) else {
+            drop(armed);
+            return writer.write_all(bytes);
+        };
+        // The hold starts under the lock, so a test that sees the trap disarmed can release it.
+        let holds = armed.take().unwrap().trap == Trap::Hold;
+        writer.faults.hold(holds, holds);
+        drop(armed);
+        writer.socket().write_all(&bytes[..offset])?;
+        if holds { writer.write_all(&bytes[offset..]) } else { Err(io::ErrorKind::ConnectionAborted.into()) }
+    })
 }

@@ -1,0 +1,250 @@
+//! One proxied connection, as its handler sees it.
+
+use std::io::{self, BufRead, BufReader, Read, Take, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use socket2::{Domain, Socket, Type};
+
+use super::faults::Faults;
+
+const READ_BYTES: usize = 64 << 10;
+
+type Reader = BufReader<Take<TcpStream>>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    ToServer,
+    ToClient,
+}
+
+/// The sockets that both directions share.
+pub(super) struct Connection {
+    client: TcpStream,
+    server: OnceLock<TcpStream>,
+    pub(super) is_silenced: AtomicBool,
+}
+
+impl Connection {
+    pub(super) fn close(&self) {
+        for socket in std::iter::once(&self.client).chain(self.server.get()) {
+            // The peer may have reset the connection.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+/// An accepted connection that has no server yet.
+pub struct Client {
+    pub address: SocketAddr,
+    /// Bytes that the handler consumes here are not forwarded.
+    pub reader: Reader,
+    connection: Arc<Connection>,
+    faults: Arc<Faults>,
+}
+
+impl Client {
+    /// Subjects an accepted socket to `faults`. Fails if the proxy rejects connections.
+    pub(super) fn register(socket: TcpStream, address: SocketAddr, faults: &Arc<Faults>) -> io::Result<Self> {
+        socket.set_nodelay(true)?;
+        let reader = reader(&socket, faults)?;
+        let mut state = faults.state();
+        if state.is_rejecting {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        let connection = Arc::new(Connection { client: socket, server: OnceLock::new(), is_silenced: false.into() });
+        state.connections.push(Arc::downgrade(&connection));
+        Ok(Self { address, reader, connection, faults: Arc::clone(faults) })
+    }
+
+    /// Sends `response` in place of a server, and closes the connection.
+    pub fn respond(self, response: &str) -> io::Result<()> {
+        self.writer(Direction::ToClient).write_all(response.as_bytes())
+    }
+
+    /// Sends `prefix` to `server`, and then forwards both directions unchanged.
+    pub fn forward(self, server: impl ToSocketAddrs, prefix: &[u8]) -> io::Result<()> {
+        let server = self.dial(server)?;
+        self.forward_over(server, prefix)
+    }
+
+    /// Sends `prefix` on an open connection to a server, and then forwards both directions unchanged.
+    pub fn forward_over(self, server: TcpStream, prefix: &[u8]) -> io::Result<()> {
+        let (mut to_server, to_client) = self.attach(server)?;
+        to_server.writer.write_all(prefix)?;
+        thread::spawn(move || to_server.forward());
+        to_client.forward()
+    }
+
+    /// Connects to `server`. Returns the pipe to the server and the pipe to the client.
+    pub fn connect(self, server: impl ToSocketAddrs) -> io::Result<(Pipe, Pipe)> {
+        let server = self.dial(server)?;
+        self.attach(server)
+    }
+
+    fn dial(&self, server: impl ToSocketAddrs) -> io::Result<TcpStream> {
+        let receive_buffer = self.faults.state().receive_buffer;
+        let Some(bytes) = receive_buffer else { return TcpStream::connect(server) };
+        let address = server.to_socket_addrs()?.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_recv_buffer_size(bytes)?;
+        socket.connect(&address.into())?;
+        Ok(socket.into())
+    }
+
+    fn attach(self, server: TcpStream) -> io::Result<(Pipe, Pipe)> {
+        server.set_nodelay(true)?;
+        let responses = reader(&server, &self.faults)?;
+        self.connection.server.set(server).unwrap();
+        let mut state = self.faults.state();
+        let was_cut = !state.connections.iter().any(|open| open.as_ptr() == Arc::as_ptr(&self.connection));
+        if was_cut {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        state.has_connected = true;
+        drop(state);
+        let to_client = Pipe { writer: self.writer(Direction::ToClient), reader: responses };
+        let to_server = Pipe { writer: self.writer(Direction::ToServer), reader: self.reader };
+        Ok((to_server, to_client))
+    }
+
+    fn writer(&self, direction: Direction) -> Writer {
+        Writer { direction, faults: Arc::clone(&self.faults), connection: Arc::clone(&self.connection) }
+    }
+}
+
+fn reader(socket: &TcpStream, faults: &Faults) -> io::Result<Reader> {
+    let limit = faults.state().bytes_max.unwrap_or(u64::MAX);
+    Ok(BufReader::with_capacity(READ_BYTES, socket.try_clone()?.take(limit)))
+}
+
+/// One direction of a connection.
+pub struct Pipe {
+    pub reader: Reader,
+    pub writer: Writer,
+}
+
+impl Pipe {
+    /// Forwards the remaining bytes unchanged.
+    pub fn forward(self) -> io::Result<()> {
+        self.forward_with(Writer::write_all)
+    }
+
+    /// Passes each read to `send`, until the stream ends or `send` fails.
+    pub fn forward_with(mut self, mut send: impl FnMut(&mut Writer, &[u8]) -> io::Result<()>) -> io::Result<()> {
+        for_each_read(self.reader, |bytes| send(&mut self.writer, bytes))
+    }
+
+    /// Adds latency without limiting the throughput. The queue is unbounded, so there is no backpressure.
+    pub fn with_latency(self, latency: Duration) -> DelayedPipe {
+        let Self { reader, mut writer } = self;
+        let (queue, queued) = mpsc::channel::<(Instant, Vec<u8>)>();
+        thread::spawn(move || {
+            queued.into_iter().try_for_each(|(sent_at, bytes)| {
+                thread::sleep((sent_at + latency).saturating_duration_since(Instant::now()));
+                writer.write_all(&bytes)
+            })
+        });
+        DelayedPipe { reader, queue }
+    }
+}
+
+/// One direction of a connection, with latency. Dropping it ends the stream after the queued bytes.
+pub struct DelayedPipe {
+    pub reader: Reader,
+    queue: Sender<(Instant, Vec<u8>)>,
+}
+
+impl DelayedPipe {
+    /// Queues `bytes` to arrive at `time` plus the latency.
+    pub fn send_at(&self, time: Instant, bytes: Vec<u8>) -> io::Result<()> {
+        self.queue.send((time, bytes)).map_err(io::Error::other)
+    }
+
+    /// Forwards the remaining bytes unchanged.
+    pub fn forward(self) -> io::Result<()> {
+        for_each_read(self.reader, |bytes| self.queue.send((Instant::now(), bytes.to_vec())).map_err(io::Error::other))
+    }
+}
+
+fn for_each_read(mut reader: Reader, mut handle: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    while let count @ 1.. = reader.fill_buf()?.len() {
+        handle(reader.buffer())?;
+        reader.consume(count);
+    }
+    Ok(())
+}
+
+/// The sending end of a pipe, which applies the proxy's faults. Dropping it sends a FIN.
+pub struct Writer {
+    pub direction: Direction,
+    pub faults: Arc<Faults>,
+    connection: Arc<Connection>,
+}
+
+impl Writer {
+    /// Returns the destination socket. Writing to it bypasses the faults.
+    pub fn socket(&self) -> &TcpStream {
+        match self.direction {
+            Direction::ToServer => self.connection.server.get().unwrap(),
+            Direction::ToClient => &self.connection.client,
+        }
+    }
+
+    fn is_silenced(&self) -> bool {
+        self.connection.is_silenced.load(Ordering::SeqCst)
+    }
+}
+
+impl Write for Writer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.faults.wait_for_release(self.direction);
+        let mut count = self.faults.wait_for_rate(bytes.len());
+        if self.is_silenced() {
+            return Ok(count);
+        }
+        if self.direction == Direction::ToClient {
+            count = self.faults.wait_for_allowance(count);
+        }
+        self.socket().write_all(&bytes[..count])?;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.faults.wait_for_release(self.direction);
+        if !self.is_silenced() {
+            let how = if self.faults.state().closes_both_directions { Shutdown::Both } else { Shutdown::Write };
+            // The peer may have reset the connection.
+            let _ = self.socket().shutdown(how);
+        }
+    }
+}
+
+/// Reads the head of an HTTP request or response, including the empty line.
+pub fn read_http_head(reader: &mut impl BufRead) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if reader.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head)
+}
+
+/// Reads the head of an HTTP request, and the text body that its `Content-Length` announces.
+pub fn read_http_request(reader: &mut impl BufRead) -> io::Result<String> {
+    let mut request = read_http_head(reader)?;
+    let length = request.to_lowercase().lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    reader.take(length.unwrap_or(0)).read_to_string(&mut request)?;
+    Ok(request)
+}
