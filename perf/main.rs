@@ -11,8 +11,9 @@ mod load;
 mod palette;
 mod plot;
 #[cfg(test)]
-#[path = "../tests/support/skip.rs"]
-mod skip;
+#[allow(dead_code, reason = "these tests use a part of it")]
+#[path = "../tests/support/require.rs"]
+mod require;
 
 use std::process::ExitCode;
 

@@ -64,15 +64,20 @@ pub mod ops;
 pub mod protocol;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod relay;
+#[cfg(test)]
+#[allow(dead_code, reason = "these tests use a part of it")]
+#[path = "../tests/support/require.rs"]
+mod require;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod server;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod sessions;
-#[cfg(test)]
-#[path = "../tests/support/skip.rs"]
-mod skip;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod store;
+#[cfg(test)]
+#[allow(dead_code, reason = "these tests use a part of it")]
+#[path = "../tests/support/subprocess.rs"]
+mod subprocess;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod wire;
 

@@ -1,5 +1,5 @@
 //! The load generator against servers that keep their word, that do not, and that are not there: figures, exit status
-//! and the words of its errors. Built with the generator: `cargo test --features load --test aep_load`.
+//! and the words of its errors.
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
@@ -34,6 +34,7 @@ mod trace;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -56,6 +57,12 @@ fn aep_load(arguments: &[&str], address: SocketAddr, kind: &str) -> Command {
     }
     command.env_remove("AEP_TOKEN");
     command
+}
+
+/// Returns the path of a program that only the feature `load` builds.
+fn baseline_program(name: &str) -> PathBuf {
+    let path = Path::new(env!("CARGO_BIN_EXE_aep-load")).with_file_name(name);
+    cfg!(feature = "load").then_some(path).expect("this test needs --features load")
 }
 
 /// Returns the command for arguments that are separated by spaces.
@@ -128,10 +135,8 @@ fn every_scenario_finds_the_relay_sound() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
-    if Certificate::unavailable() {
-        return;
-    }
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared());
     });
@@ -381,6 +386,7 @@ fn a_server_that_is_absent_or_refuses_is_said_so() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "load"), ignore = "needs --features load")]
 fn the_bare_loop_delivers_broadcasts_and_single_sessions_over_every_transport() {
     /// Stops the server even if an assertion fails.
     struct Bare(Child);
@@ -389,7 +395,7 @@ fn the_bare_loop_delivers_broadcasts_and_single_sessions_over_every_transport() 
             let _may_have_exited = self.0.kill().and_then(|()| self.0.wait());
         }
     }
-    let mut bare = Bare(Command::new(env!("CARGO_BIN_EXE_aep-bare")).stdout(Stdio::piped()).spawn().unwrap());
+    let mut bare = Bare(Command::new(baseline_program("aep-bare")).stdout(Stdio::piped()).spawn().unwrap());
     let startup = BufReader::new(bare.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let address = startup.rsplit('/').next().unwrap().parse().unwrap();
     for (filter, publish, delivered) in [("one", "http", 60), ("2", "ws", 120), ("all", "http", 360)] {
@@ -552,11 +558,12 @@ fn forget(mut stream: TcpStream, after_event: impl Fn()) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "load"), ignore = "needs --features load")]
 fn the_published_charts_are_drawn_from_the_published_results() {
     for name in ["1000-consumers/compare", "latency"] {
         let published = |kind: &str| format!("{}/perf/results/{name}.{kind}", env!("CARGO_MANIFEST_DIR"));
         let path = support::system_scratch("chart.svg");
-        let drawn = Command::new(env!("CARGO_BIN_EXE_aep-chart")).arg(published("json")).arg(&path).status();
+        let drawn = Command::new(baseline_program("aep-chart")).arg(published("json")).arg(&path).status();
         assert!(drawn.unwrap().success());
         let chart = std::fs::read_to_string(&path).unwrap();
         std::fs::remove_file(&path).unwrap();

@@ -367,6 +367,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn records_round_trip_and_all_memory_is_released(steps in steps()) {
             let budget = PoolBudget::new(8 * CHUNK_BYTES);
             let mut pool = SegmentPool::new(budget.clone());

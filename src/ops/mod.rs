@@ -20,5 +20,6 @@ pub mod relay_url;
 pub(crate) mod renewable;
 pub(crate) mod scoped;
 pub(crate) mod shutdown;
+pub(crate) mod test_timeouts;
 pub(crate) mod tls;
 pub mod vitals;

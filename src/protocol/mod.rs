@@ -188,7 +188,7 @@
 //! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
 //!   the queue limit only for a bounded number of messages: replies, or one request per connection. Send the reply to a
 //!   message from the ingest queue through the fan-out queue, and vice versa. A message that reports its size as zero
-//!   is never held back by a queue's size limit. `engine/pacing::mail_that_breaks_the_rules_of_its_lane_is_found`.
+//!   is never held back by a queue's size limit. `engine/pacing::mail_sent_without_a_capacity_check_panics`.
 //! - In one event loop iteration, a core processes all waiting events for its consumers, but only a few hundred
 //!   messages of client input. Messages that arrive during an iteration wait for the next one.
 //!   `mailbox::later_batches_wait_for_the_next_iteration`.

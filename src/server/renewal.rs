@@ -13,6 +13,7 @@ use super::reload::ConfigReloader;
 use crate::engine::spawn;
 use crate::ops::config::ReloadError;
 use crate::ops::config::files::FileGroup;
+use crate::ops::test_timeouts::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Changed files are read once they have stayed the same for this many polls, so that their writer can finish.
@@ -46,7 +47,7 @@ pub(super) fn start(reloader: &Arc<ConfigReloader>) -> io::Result<Option<Sender<
     let ((stop, stopped), reloader) = (bounded(0), Arc::clone(reloader));
     spawn("renewal", move || {
         let mut pending = Vec::new();
-        while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        while stopped.recv_timeout(timeout("RENEWAL_POLL", POLL_INTERVAL)) == Err(RecvTimeoutError::Timeout) {
             pending = track(reloader.config().changed_files(), &pending);
             apply_due(&reloader, &mut pending);
             reloader.set_unusable_files(pending.iter().filter(|change| change.refusal.is_some()).count());

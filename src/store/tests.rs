@@ -53,6 +53,14 @@ impl Drop for Scratch {
     }
 }
 
+/// Runs `body` in a child process whose temporary directory is a private file system of 40 MiB.
+pub(super) fn on_a_small_disk(body: fn()) {
+    let mount_point = Scratch::new();
+    std::fs::create_dir_all(mount_point.path()).unwrap();
+    let script = r#"mount -t tmpfs -o size=40m tmpfs "$0" && TMPDIR=$0 exec "$@""#;
+    crate::subprocess::run(&["unshare", "--mount", "sh", "-c", script, mount_point.path().to_str().unwrap()], body);
+}
+
 /// A temporary schema in the database at `AEP_TEST_POSTGRES`.
 pub(super) struct ScratchSchema {
     url: String,
@@ -60,17 +68,13 @@ pub(super) struct ScratchSchema {
 }
 
 impl ScratchSchema {
-    /// Returns `None`, and reports a skipped test, if no database is configured.
-    pub(super) fn new() -> Option<Self> {
+    pub(super) fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let Ok(url) = std::env::var("AEP_TEST_POSTGRES") else {
-            crate::skip::skip("a PostgreSQL database", "set AEP_TEST_POSTGRES to its URL");
-            return None;
-        };
+        let url = crate::require::variable("AEP_TEST_POSTGRES", "PostgreSQL");
         let schema =
             Self { url, name: format!("aep_{}_{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed)) };
         schema.connect().execute(&format!("CREATE SCHEMA {}", schema.name)).unwrap();
-        Some(schema)
+        schema
     }
 
     pub(super) fn url(&self) -> String {

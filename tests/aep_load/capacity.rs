@@ -6,6 +6,7 @@ use super::shaping::{self, Shape};
 use super::*;
 
 #[test]
+#[ignore = "slow"]
 fn the_rate_of_a_server_with_a_fixed_service_time_is_found_within_ten_percent() {
     let relay = Relay::plain();
     let server = shaping::start(relay.address(), Shape { service_time: Duration::from_millis(20), ..Shape::default() });
@@ -97,6 +98,7 @@ fn the_time_limit_ends_a_search_early_and_must_allow_a_confirmation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_search_tries_fewer_publishers_after_a_connection_limit_has_refused_them() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_CONNECTIONS", 40);

@@ -2,10 +2,10 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use super::{aep_load, run};
+use crate::support::require;
 
 struct Reference {
     process: Child,
@@ -13,13 +13,9 @@ struct Reference {
 }
 
 impl Reference {
-    /// Starts the reference relay on a free loopback port, or returns `None` if it is not installed.
-    fn start() -> Option<Self> {
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference/tests/fixtures/relay");
-        if !directory.join("node_modules/ws").is_dir() {
-            crate::support::skip("the reference relay", "run tests/reference/install");
-            return None;
-        }
+    /// Starts the reference relay on a free loopback port.
+    fn start() -> Self {
+        let directory = require::reference_relay();
         // The reference does not report which port it bound, so it cannot be given port 0.
         let address = crate::support::free_address();
         let mut node = Command::new("node");
@@ -29,7 +25,7 @@ impl Reference {
         let mut line = String::new();
         BufReader::new(reference.process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         assert!(line.contains("listening"), "the reference relay did not start: {line}");
-        Some(reference)
+        reference
     }
 }
 
@@ -41,8 +37,9 @@ impl Drop for Reference {
 }
 
 #[test]
+#[ignore = "needs the reference relay"]
 fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
-    let Some(reference) = Reference::start() else { return };
+    let reference = Reference::start();
     for (kind, scenario, delivered) in [
         ("reference", "fanout --events 100 --batch 50 --window 50", 400),
         ("reference", "resume --preload 30 --cut-every 20 --events 50 --window 5", 320),

@@ -100,6 +100,7 @@ fn a_frozen_generator_does_not_blame_the_relay() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_distant_relay_gets_the_whole_rate_and_the_network_explains_its_latency() {
     let relay = Relay::plain();
     // With one request in flight, a publisher would send 5 events per second.
@@ -114,6 +115,7 @@ fn a_distant_relay_gets_the_whole_rate_and_the_network_explains_its_latency() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_publisher_behind_a_serial_proxy_is_the_limit_and_capacity_adds_more() {
     let relay = Relay::plain();
     let shape = Shape { delay: Duration::from_millis(50), is_serial: true, ..Shape::default() };

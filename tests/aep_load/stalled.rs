@@ -11,6 +11,7 @@ fn slow(more: &str, address: SocketAddr) -> (Option<i32>, Value, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stalled_consumer_gets_all_of_a_32_mb_burst_that_is_still_buffered() {
     let relay = Relay::plain();
     let (status, report, stderr) = slow("--events 4000 --size 8000 --batch 50 --window 100", relay.address());

@@ -94,8 +94,9 @@ fn another_generator_does_not_change_the_bytes_per_delivery() {
 }
 
 #[test]
+#[ignore = "needs libfaketime"]
 fn runs_that_start_at_the_same_time_have_different_ids() {
-    let Some(clock) = support::clock::Clock::new() else { return };
+    let clock = support::clock::Clock::new();
     clock.freeze();
     let directory = support::scratch("run-ids");
     let relay = Relay::start(|options| {

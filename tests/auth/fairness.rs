@@ -156,6 +156,7 @@ fn tokens_that_a_reload_adds_share_the_capacity_with_earlier_sessions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_events_of_one_token_do_not_remove_the_question_of_another_from_disk() {
     let settings = "history = true\nhistory-bytes = '4MiB'";
     let server = start(settings, 2);

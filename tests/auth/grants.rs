@@ -142,8 +142,9 @@ fn principals_are_isolated_on_one_relay() {
 
 #[cfg(feature = "cluster")]
 #[test]
+#[ignore = "needs nats-server"]
 fn principals_are_isolated_across_a_cluster() {
-    let Some(nats) = crate::nats::Nats::start() else { return };
+    let nats = crate::nats::Nats::start();
     let start = |settings: &[(&str, &str)]| {
         Guarded::with(Files::new(), HS256, |options| crate::nats::configure(options, &nats.url(), settings))
     };

@@ -1,5 +1,4 @@
-//! Scoped tokens and JWTs, against the real binary. The tests that need PyJWT or `nats-server` skip without them,
-//! unless `AEP_INTEROP=require`.
+//! Scoped tokens and JWTs, against the real binary.
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::fixture::*;
 use crate::support::*;
-use crate::tool::{self, Program};
+use crate::tool::Program;
 
 const RULES: &str = r#"
 require = { hd = "example.com" }
@@ -29,18 +29,9 @@ struct OpenIdProvider {
 }
 
 impl OpenIdProvider {
-    fn start() -> Option<Self> {
-        let modules = std::env::var_os("AEP_OIDC_MODULES").map(PathBuf::from);
-        let Some((node, modules)) = tool::find(&["node"]).zip(modules) else {
-            skip(
-                "Node.js with oidc-provider",
-                "npm install oidc-provider, and set AEP_OIDC_MODULES to its node_modules",
-            );
-            return None;
-        };
-        if Certificate::unavailable() {
-            return None;
-        }
+    fn start() -> Self {
+        let modules = PathBuf::from(require::variable("AEP_OIDC_MODULES", "oidc-provider"));
+        let node = require::program("node");
         // Node.js looks for imports only beside the script and above it.
         let (files, Certificate { cert, key }) = (Files::new(), Certificate::shared());
         std::os::unix::fs::symlink(modules.canonicalize().unwrap(), files.0.join("node_modules")).unwrap();
@@ -48,8 +39,8 @@ impl OpenIdProvider {
         let mut command = Command::new(node);
         command.arg(files.0.join("provider.mjs")).args([cert, key]).env("NODE_EXTRA_CA_CERTS", Certificate::ca());
         let mut program = Program::start(&mut command);
-        let urls = std::iter::repeat_with(|| program.line()).find_map(|line| serde_json::from_str(&line).ok())?;
-        Some(Self { urls, _program: program, _files: files })
+        let urls = std::iter::repeat_with(|| program.line()).find_map(|line| serde_json::from_str(&line).ok()).unwrap();
+        Self { urls, _program: program, _files: files }
     }
 
     fn url(&self, name: &str) -> &str {
@@ -76,8 +67,9 @@ fn private_ca() -> String {
 }
 
 #[test]
+#[ignore = "needs openssl and oidc-provider"]
 fn group_rules_apply_and_open_streams_survive_a_key_rotation() {
-    let Some(provider) = OpenIdProvider::start() else { return };
+    let provider = OpenIdProvider::start();
     let server = Guarded::start(&provider.config(&private_ca()));
     let [payments, search, stranger] = ["payments", "search", "stranger"].map(|client| provider.token(client));
     assert_eq!([&payments, &search, &stranger].map(|token| server.status(token, "GET /stream")), [200, 403, 401]);
@@ -105,8 +97,9 @@ fn group_rules_apply_and_open_streams_survive_a_key_rotation() {
 }
 
 #[test]
+#[ignore = "needs openssl and oidc-provider"]
 fn keys_are_fetched_with_a_private_ca_a_proxy_and_a_bearer_token_that_changes() {
-    let Some(provider) = OpenIdProvider::start() else { return };
+    let provider = OpenIdProvider::start();
     provider.control("/guard/secret-one");
     let server = Guarded::start(&provider.config(""));
     let await_log = |text| wait_until(text, || server.relay.stderr().contains(text));

@@ -10,23 +10,16 @@ use serde_json::{Value, json};
 use crate::fixture::*;
 use crate::issuer::EdKey;
 use crate::support::*;
-use crate::tool;
 
 /// Returns the output of `tokens.py`.
-fn pyjwt() -> Option<&'static Value> {
-    static MADE: LazyLock<Option<Value>> = LazyLock::new(|| {
-        let python = |script| {
-            Command::new(std::env::var_os("AEP_PYTHON").unwrap_or("python3".into())).args(["-c", script]).output()
-        };
-        python("import jwt, cryptography").ok().filter(|output| output.status.success())?;
-        let output = python(include_str!("tokens.py")).unwrap();
+fn pyjwt() -> &'static Value {
+    static MADE: LazyLock<Value> = LazyLock::new(|| {
+        let mut python = Command::new(require::python(&["jwt", "cryptography"]));
+        let output = python.args(["-c", include_str!("tokens.py")]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
-        Some(serde_json::from_slice(&output.stdout).unwrap())
+        serde_json::from_slice(&output.stdout).unwrap()
     });
-    if MADE.is_none() {
-        skip("PyJWT and cryptography", tool::INSTALL_PYTHON_PACKAGES);
-    }
-    MADE.as_ref()
+    &MADE
 }
 
 fn text(value: &Value) -> &str {
@@ -63,8 +56,9 @@ impl Provider {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn every_surface_refuses_every_bad_token() {
-    let Some(made) = pyjwt() else { return };
+    let made = pyjwt();
     let files = Files::new();
     std::fs::write(files.0.join("secret"), text(&made["pem"])).unwrap();
     let jwt = HS256.replace("secret-file", "public-key-file");
@@ -117,8 +111,9 @@ fn every_surface_refuses_every_bad_token() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn an_unknown_kid_causes_one_fetch_that_rotates_the_keys() {
-    let Some(made) = pyjwt() else { return };
+    let made = pyjwt();
     let (provider, config) = Provider::start();
     let server = Guarded::start(&config);
     let mut keys = made["jwk"].as_object().unwrap().clone();
@@ -145,8 +140,9 @@ fn an_unknown_kid_causes_one_fetch_that_rotates_the_keys() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_failing_provider_neither_delays_nor_invalidates_known_keys() {
-    let Some(made) = pyjwt() else { return };
+    let made = pyjwt();
     let (provider, config) = Provider::start();
     let server = Guarded::with(Files::new(), &config, |options| _ = options.token("sesame"));
     provider.serve(made["jwk"].as_object().unwrap().values());

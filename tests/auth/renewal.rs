@@ -9,10 +9,8 @@ use crate::issuer::*;
 use crate::support::*;
 
 #[test]
+#[ignore = "needs openssl"]
 fn unusable_files_keep_their_content_and_stop_no_other_renewal() {
-    if Certificate::unavailable() {
-        return;
-    }
     let (files, issuer) = (Files::new(), Issuer::start(&[]));
     let directory = files.0.clone();
     let write = |name: &str, content: &str| fs::write(directory.join(name), content).unwrap();
@@ -29,7 +27,7 @@ fn unusable_files_keep_their_content_and_stop_no_other_renewal() {
         issuer.config(),
         HS256.replace("[auth.jwt]", "[[auth.jwt]]"),
     );
-    let server = Guarded::with(files, &config, |options| _ = options.tls(&served));
+    let server = Guarded::with(files, &config, |options| _ = options.tls(&served).timeout_ms("RENEWAL_POLL", 500));
     let metric = |name: &str| -> u64 {
         let text = server.ask("secret-full", "GET /metrics", "").text();
         let samples = text.lines().filter(|line| line.starts_with(&format!("aep_relay_{name}")));

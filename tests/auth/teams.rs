@@ -163,20 +163,23 @@ mod cluster {
     }
 
     #[test]
+    #[ignore = "needs nats-server"]
     fn teams_are_isolated_across_relays() {
-        let Some(nats) = Nats::start() else { return };
+        let nats = Nats::start();
         check_teams(&start(&nats), &start(&nats));
     }
 
     #[test]
+    #[ignore = "needs nats-server"]
     fn teams_are_isolated_in_history_and_cursors_across_relays() {
-        let Some(nats) = Nats::start() else { return };
+        let nats = Nats::start();
         check_history_and_cursors(&start(&nats), &start(&nats));
     }
 
     #[test]
+    #[ignore = "needs nats-server"]
     fn the_roster_lists_the_sessions_that_a_token_may_command_on_another_relay() {
-        let Some(nats) = Nats::start() else { return };
+        let nats = Nats::start();
         check_approvers(&start(&nats), &start(&nats));
     }
 }

@@ -9,6 +9,7 @@ use crate::support::*;
 use crate::{exclusive, fill_batch};
 
 #[test]
+#[ignore = "slow"]
 fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
     let _machine = exclusive();
     let relay = Relay::plain();

@@ -10,7 +10,7 @@
     unreachable_pub,
     missing_docs,
     missing_debug_implementations,
-    reason = "tests report failures by panicking, and print what they skip"
+    reason = "tests report failures by panicking"
 )]
 
 mod bursts;

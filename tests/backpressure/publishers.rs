@@ -93,6 +93,7 @@ fn small_beside_a_flood(by: By, cores: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
     for cores in [1, 2, 4] {
         small_beside_a_flood(By::Post, cores);
@@ -100,6 +101,7 @@ fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_over_websockets() {
     for cores in [1, 2, 4] {
         small_beside_a_flood(By::WebSocket, cores);

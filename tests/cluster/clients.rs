@@ -14,8 +14,9 @@ pub fn client(relay: &Relay, arguments: &[&str]) -> Command {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_plain_tail_prints_only_new_events_when_its_relay_restarts() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (mut first, other) = (nats.relay(), nats.relay());
     first.publish(&events("old", 0..300));
     let mut tail = client(&first, &["tail", "-n=4"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -35,8 +36,9 @@ fn a_plain_tail_prints_only_new_events_when_its_relay_restarts() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn pub_continues_the_numbering_of_a_session_that_only_nats_holds() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let small = relay(&nats.url(), &[("AEP_MAX_SESSIONS", "1")]);
     small.publish(&events("s", 0..5));
     small.publish(&events("newer", 0..1));

@@ -28,8 +28,9 @@ fn expect_no_route(sender: &mut Ws, detail: &str) {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn command_reaches_its_claimant_once_and_precedes_the_reply_everywhere() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relays = [nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "1")])];
     let mut agent = claim(&relays[0], "s");
     agent.subscribe("all", "");
@@ -51,8 +52,9 @@ fn command_reaches_its_claimant_once_and_precedes_the_reply_everywhere() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn refusals_consider_every_relay_and_leave_no_history() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (a, b) = (nats.relay(), nats.relay());
     let mut sender = Ws::hello(&b, "consumer", "c");
     sender.text(cancel());
@@ -67,8 +69,9 @@ fn refusals_consider_every_relay_and_leave_no_history() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn roster_covers_the_cluster_even_after_the_claims_left_the_stream() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let a = nats.relay();
     let (mut ending, closing) = (claim(&a, "one"), claim(&a, "two"));
     wait_until("two more heartbeats are stored", || {
@@ -89,8 +92,9 @@ fn roster_covers_the_cluster_even_after_the_claims_left_the_stream() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn paused_relay_never_delivers_a_command_that_was_refused() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (paused, other) = (nats.relay(), nats.relay());
     let (mut stale, mut sender, sent) = (claim(&paused, "s"), Ws::hello(&other, "consumer", "c"), cancel());
     assert_eq!(roster(&mut sender).len(), 1);
@@ -108,8 +112,9 @@ fn paused_relay_never_delivers_a_command_that_was_refused() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn command_held_up_by_a_partition_is_not_delivered_late() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let link = Link::to(nats.address());
     let (cut_off, other) = (relay(&link.url(), &[]), nats.relay());
     let (mut agent, mut sender) = (claim(&cut_off, "s"), Ws::hello(&other, "consumer", "c"));
@@ -126,8 +131,9 @@ fn command_held_up_by_a_partition_is_not_delivered_late() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn agent_that_moves_to_another_relay_gets_its_claim_back() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let [mut first, second, third] = [nats.relay(), nats.relay(), nats.relay()];
     let mut sender = Ws::hello(&third, "consumer", "c");
     let expect_routed = |sender: &mut Ws, agent: &mut Ws| {
@@ -159,8 +165,9 @@ fn agent_that_moves_to_another_relay_gets_its_claim_back() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_dead_connection_gives_way_to_its_successor_on_another_relay() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (old, new) = (nats.relay(), nats.relay());
     crate::support::silence::expect_dead_claimants_to_give_way(&old, &new);
     assert_eq!([&old, &new].map(|relay| relay.metric("cluster_rejected", "")), [0, 0]);

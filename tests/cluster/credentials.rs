@@ -47,6 +47,7 @@ fn encode(prefix: &[u8], key: &[u8]) -> String {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn credentials_file_needs_the_matching_seed_and_is_read_again_after_it_expires() {
     let [operator, system, account, user, other] = b"OAAUU".map(NatsKey::new);
     let limits = json!({ "subs": -1, "conn": -1, "data": -1, "payload": -1, "disk_storage": -1, "mem_storage": -1 });
@@ -59,7 +60,7 @@ fn credentials_file_needs_the_matching_seed_and_is_read_again_after_it_expires()
         operator.issue(&operator, json!({ "type": "operator" })),
         system.public
     );
-    let Some(nats) = Nats::with(Site::new(), &config) else { return };
+    let nats = Nats::with(Site::new(), &config);
     let path = nats.site.directory.join("user.creds").display().to_string();
     let write = |key: &NatsKey, expiry: u64| {
         let claims = json!({ "type": "user", "subs": -1, "data": -1, "payload": 100_000, "exp": expiry });
@@ -81,19 +82,21 @@ fn credentials_file_needs_the_matching_seed_and_is_read_again_after_it_expires()
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn file_with_only_a_seed_logs_in_as_an_nkey_user() {
     let user = NatsKey::new(b'U');
     let config = format!("{JETSTREAM}\nauthorization {{ users: [{{ nkey: {} }}] }}", user.public);
-    let Some(nats) = Nats::with(Site::new(), &config) else { return };
+    let nats = Nats::with(Site::new(), &config);
     let path = nats.site.directory.join("user.nk");
     std::fs::write(&path, &user.seed).unwrap();
     relay(&nats.url(), &[("AEP_CLUSTER_CREDS", path.to_str().unwrap())]).publish(&events("s", 0..1));
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn renewed_password_file_is_used_on_reconnect_and_does_not_block_a_reload() {
     let config = |password| format!("{JETSTREAM}\nauthorization {{ user: relay, password: {password} }}");
-    let Some(nats) = Nats::with(Site::new(), &config("hunter1")) else { return };
+    let nats = Nats::with(Site::new(), &config("hunter1"));
     let path = nats.site.directory.join("password");
     std::fs::write(&path, "hunter1\n").unwrap();
     let login = [("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD_FILE", path.to_str().unwrap())];

@@ -32,8 +32,9 @@ fn discard_all(nats: &Nats) {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_cursor_resumes_exactly_on_relays_with_other_core_counts() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let start = |cores| relay(&nats.url(), &[("AEP_CORES", cores), ("AEP_BUFFER", "3")]);
     let (first, second) = (start("2"), start("3"));
     let mut stream = CursorStream::now(&first, "{}");
@@ -52,8 +53,9 @@ fn a_cursor_resumes_exactly_on_relays_with_other_core_counts() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn the_cursor_of_one_session_is_short_and_resumes_exactly_with_any_filter_on_any_relay() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relays = ["16", "3", "1"].map(|cores| relay(&nats.url(), &[("AEP_CORES", cores)]));
     let filter = r#"{"session":"mine"}"#;
     let mut stream = CursorStream::now(&relays[0], filter);
@@ -71,15 +73,17 @@ fn the_cursor_of_one_session_is_short_and_resumes_exactly_with_any_filter_on_any
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn stalled_consumers_catch_up_with_the_events_and_commands_of_another_relay() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let start = |cores| relay(&nats.url(), &[("AEP_CORES", cores), ("AEP_MAX_BODY", "256KiB")]);
     commands::check_command_during_catch_up(&start("3"), &start("2"));
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_cursor_of_another_stream_is_a_gap() {
-    let Some((one, other)) = Nats::start().zip(Nats::start()) else { return };
+    let (one, other) = (Nats::start(), Nats::start());
     let cursor = CursorStream::now(&one.relay(), "{}").cursor;
     let (relay, sent) = (other.relay(), of_all(0..2));
     sent.chunks(1).for_each(|event| relay.publish(event));
@@ -87,8 +91,9 @@ fn a_cursor_of_another_stream_is_a_gap() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_session_that_nats_discarded_is_a_gap_after_a_restart() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let mut first = nats.relay();
     let cursor = CursorStream::now(&first, "{}").cursor;
     first.publish(&events("s", 1..6));
@@ -118,8 +123,9 @@ fn column(pages: &[Value], list: &str, member: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn history_pages_continue_on_other_relays_and_into_nats() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relays = ["2", "3"].map(|cores| relay(&nats.url(), &[("AEP_CORES", cores), ("AEP_BUFFER", "4")]));
     SESSIONS.iter().for_each(|session| relays[1].publish(&events(session, 0..8)));
     assert_eq!(column(&pages(&relays, "limit=4"), "sessions", "session"), json!([["f", "e", "d", "c"], ["b", "a"]]));
@@ -133,8 +139,9 @@ fn history_pages_continue_on_other_relays_and_into_nats() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn history_has_the_last_position_of_a_session_that_only_nats_holds() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let first = nats.relay();
     first.publish(&events("old", 0..5));
     for batch in 0..12 {

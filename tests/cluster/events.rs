@@ -11,8 +11,9 @@ use crate::support::{Http, Message, Sse, Ws, agent_event, event, wait_until};
 use crate::{after, events, large_events, replay};
 
 #[test]
+#[ignore = "needs nats-server"]
 fn consumers_on_all_relays_see_one_order_of_concurrent_publishers() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relays = [nats.relay(), nats.relay(), relay(&nats.url(), &[("AEP_CORES", "1")])];
     let mut consumers = relays.each_ref().map(|relay| Sse::subscribe(relay, &[]));
     let sent = [0, 100, 200].map(|first| events("a name. with * and >", first..first + 100));
@@ -34,8 +35,9 @@ fn consumers_on_all_relays_see_one_order_of_concurrent_publishers() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn accepted_event_is_in_the_next_replay_on_a_delayed_relay() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let link = Link::to(nats.address());
     let (near, far) = (nats.relay(), relay(&link.url(), &[]));
     link.delay(20);
@@ -47,8 +49,9 @@ fn accepted_event_is_in_the_next_replay_on_a_delayed_relay() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn history_survives_kill_of_the_relay_and_of_nats() {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     let mut first = nats.relay();
     // The large events span several pulls from the stream.
     let sent = [events("s", 0..50), large_events("s", 50..58, 1_000_000)].concat();
@@ -62,8 +65,9 @@ fn history_survives_kill_of_the_relay_and_of_nats() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn strict_relay_delivers_what_a_compatible_relay_accepted() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let strict = relay(&nats.url(), &[("AEP_VALIDATE", "strict")]);
     let sent = [event("s", 0).text("time", "yesterday").build()];
     assert_eq!(strict.post(&sent[0]).status, 400);
@@ -72,8 +76,9 @@ fn strict_relay_delivers_what_a_compatible_relay_accepted() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn evicted_sessions_are_resumed_from_the_stream() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (home, small) =
         (nats.relay(), relay(&nats.url(), &[("AEP_MAX_SESSIONS", "5"), ("AEP_MAX_FROM", "50"), ("AEP_CORES", "1")]));
     let sent: Vec<_> = (0..30).map(|index| events(&format!("s{index:02}"), 0..6)).collect();
@@ -90,8 +95,9 @@ fn evicted_sessions_are_resumed_from_the_stream() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (home, sent) = (nats.relay(), events("s", 0..11));
     home.publish(&sent[..10]);
     home.publish(&large_events("filler", 0..160, 50_000));
@@ -102,8 +108,9 @@ fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn history_is_resumed_after_a_refill_that_held_no_events() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (sent, filler) = (events("s", 0..5), "x".repeat(500_000));
     nats.relay().publish(&sent);
     (0..20).for_each(|_| drop(nats.request("aep.aep.log.x", &filler)));
@@ -113,8 +120,9 @@ fn history_is_resumed_after_a_refill_that_held_no_events() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (home, small) = (nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "50")]));
     let sent = large_events("s", 0..340, 4000);
     home.publish(&sent[..300]);
@@ -132,8 +140,9 @@ fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn events_that_nats_discards_are_a_gap_whatever_memory_held() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let [small, medium, large] = ["2", "15", "100"].map(|count| relay(&nats.url(), &[("AEP_BUFFER", count)]));
     let (sent, from) = (events("s", 0..20), after(&["s"], 1));
     large.publish(&sent[..10]);
@@ -149,8 +158,9 @@ fn events_that_nats_discards_are_a_gap_whatever_memory_held() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_session_over_the_cold_budget_is_read_in_parts() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let small = [("AEP_CLUSTER_COLD_BYTES", "3MiB"), ("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB")];
     let start = || relay(&nats.url(), &[&small[..], &[("AEP_BUFFER", "2"), ("AEP_CORES", "1")]].concat());
     let (first, sent) = (start(), large_events("s", 0..100, 20_000));
@@ -172,8 +182,9 @@ fn a_session_over_the_cold_budget_is_read_in_parts() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_resume_near_the_end_of_a_long_session_loads_only_that_part() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let sent = large_events("s", 0..98, 20_000);
     relay.publish(&sent);
@@ -182,8 +193,9 @@ fn a_resume_near_the_end_of_a_long_session_loads_only_that_part() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn events_too_far_out_of_order_to_sort_within_the_cold_budget_are_announced_as_a_gap() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let sent = large_events("s", 0..100, 20_000);
     relay.publish(&[&sent[..1], &sent[2..], &sent[1..2]].concat());
@@ -195,8 +207,9 @@ fn events_too_far_out_of_order_to_sort_within_the_cold_budget_are_announced_as_a
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn replay_overtaken_by_eviction_continues_from_the_stream() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
     // The first part exceeds the socket buffers, so the replay stalls in it.
     let busy = [large_events("busy", 0..40, 200_000), large_events("busy", 40..201, 4000)].concat();
@@ -215,8 +228,9 @@ fn replay_overtaken_by_eviction_continues_from_the_stream() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
     let (old, new) = (large_events("old", 0..40, 200_000), events("new", 0..100));
     relay.publish(&old);
@@ -240,8 +254,9 @@ fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn compressed_consumers_receive_the_events_of_another_relay() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (publisher, compressing) = (nats.relay(), relay(&nats.url(), &[("AEP_COMPRESSION", "on")]));
     let open = || gzip::GzipStream::open(Http::connect(&compressing), &format!("/stream?access_token={TOKEN}"));
     let (mut consumers, sent) = ([open(), open(), open()], large_events("s", 0..60, 400));
@@ -253,8 +268,9 @@ fn compressed_consumers_receive_the_events_of_another_relay() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn many_short_sessions_are_loaded_together_and_only_if_they_can_match() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = nats.relay();
     let sessions: Vec<_> = (0..300).map(|number| events(&number.to_string(), 0..2)).collect();
     for seq in 0..2 {
@@ -271,8 +287,9 @@ fn many_short_sessions_are_loaded_together_and_only_if_they_can_match() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_replay_includes_the_sessions_that_do_not_fit_in_the_index() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let mut sent: Vec<_> = (0..1500).flat_map(|number| events(&number.to_string(), 0..1)).collect();
     relay.publish(&sent);
@@ -284,8 +301,9 @@ fn a_replay_includes_the_sessions_that_do_not_fit_in_the_index() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_relay_that_has_refilled_only_redelivered_events_resumes_from_the_stream() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (first, sent) = (nats.relay(), events("s", 0..100));
     first.publish(&sent);
     large_events("filler", 0..200, 100_000).chunks(2).for_each(|chunk| first.publish(chunk));

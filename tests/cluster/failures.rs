@@ -18,15 +18,15 @@ pub fn expect_failure(url: &str, settings: &[(&str, &str)], status: i32, cause: 
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn startup_errors_name_their_cause() {
-    let Some(mut plain) = Nats::with(Site::new(), "") else { return };
+    let mut plain = Nats::with(Site::new(), "");
     expect_failure(&plain.url(), &[], 1, "JetStream is disabled");
     plain.kill();
     expect_failure(&plain.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "1")], 1, "check AEP_CLUSTER_URL");
     expect_failure(&format!("nats://me:hunter2@{}", plain.address()), &[], 2, "AEP_CLUSTER_PASSWORD");
     expect_failure(&plain.url(), &[("AEP_SNAPSHOT", "snapshot")], 2, "unset AEP_SNAPSHOT");
-    let small =
-        Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 64MB }\nmax_payload: 2MB").unwrap();
+    let small = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 64MB }\nmax_payload: 2MB");
     expect_failure(&small.url(), &[], 1, "too little storage");
     expect_failure(&small.url(), &[("AEP_CLUSTER_BYTES", "4MiB")], 1, "must be at least 8388608");
     let _first = relay(&small.url(), &[("AEP_CLUSTER_BYTES", "8MiB")]);
@@ -39,8 +39,9 @@ fn startup_errors_name_their_cause() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn event_over_max_payload_is_refused_and_larger_batches_are_split() {
-    let Some(nats) = Nats::with(Site::new(), &format!("{JETSTREAM}\nmax_payload: 65536")) else { return };
+    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\nmax_payload: 65536"));
     let relay = nats.relay();
     let sized = |builder: crate::support::EventBuilder, bytes: usize| {
         let empty = builder.clone().data(r#"{"a":""}"#).build().len();
@@ -63,8 +64,9 @@ fn event_over_max_payload_is_refused_and_larger_batches_are_split() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn isolated_relay_refuses_clients_and_recovers() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let link = Link::to(nats.address());
     let cut_off = relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2"), ("AEP_CLUSTER_ISOLATION_TIME", "3")]);
     let (other, sent) = (nats.relay(), events("s", 0..3));
@@ -93,8 +95,9 @@ fn isolated_relay_refuses_clients_and_recovers() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn stalled_nats_applies_backpressure_and_loses_nothing() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_BYTES", "1MiB"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
     let emitter = Ws::hello(&relay, "emitter", "e").into_http();
     emitter.stream().set_write_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -109,8 +112,9 @@ fn stalled_nats_applies_backpressure_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]);
     let (sent, unrouted) = (events("s", 0..2), command("control.cancel", "s").build());
     let mixed =
@@ -126,8 +130,9 @@ fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn record_stored_again_by_a_retry_is_applied_once() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (relay, sent) = (nats.relay(), events("s", 0..5));
     let mut consumer = Sse::subscribe(&relay, &[]);
     for (number, floor) in [(2, 1), (1, 1), (2, 1), (3, 3), (1, 1), (3, 3), (4, 4)] {
@@ -137,8 +142,9 @@ fn record_stored_again_by_a_retry_is_applied_once() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let bytes = [("AEP_CLUSTER_BYTES", "4MiB")];
     let (home, behind) = (relay(&nats.url(), &bytes), relay(&nats.url(), &bytes));
     let (mut consumer, sent) = (Ws::consumer(&behind, r#"{"session":"s"}"#), events("s", 0..3));
@@ -158,8 +164,9 @@ fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn deleted_stream_is_recreated_and_reported() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (relay, sent) = (nats.relay(), events("s", 0..11));
     sent[..10].chunks(1).for_each(|event| relay.publish(event));
     nats.request("$JS.API.STREAM.DELETE.AEP_aep", "");
@@ -169,8 +176,9 @@ fn deleted_stream_is_recreated_and_reported() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn full_nats_store_refuses_publishers_until_there_is_room() {
-    let Some(nats) = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 5MB }") else { return };
+    let nats = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 5MB }");
     let relay = relay(&nats.url(), &[("AEP_CLUSTER_BYTES", "4MiB"), ("AEP_CLUSTER_PUBLISH_TIME", "2")]);
     let sent = events("s", 0..3);
     relay.publish(&sent[..1]);

@@ -10,9 +10,8 @@ use serde_json::json;
 
 use crate::nats::{Nats, Site};
 use crate::operation::first_block;
-use crate::support::program::find_or_skip;
 use crate::support::routing::{expect_refused, expect_routed, roster};
-use crate::support::{Http, KEY, Relay, Sse, Ws, event, request};
+use crate::support::{Http, KEY, Relay, Sse, Ws, event, request, require};
 use crate::tool::Program;
 use crate::{admin, events, nginx};
 
@@ -101,12 +100,12 @@ struct Groups {
 }
 
 impl Groups {
-    fn start() -> Option<Self> {
-        let (nats, program, site) = (Nats::start()?, find_or_skip("nginx")?, Site::new());
+    fn start() -> Self {
+        let (nats, program, site) = (Nats::start(), require::program("nginx"), Site::new());
         let relays = GROUPS.map(|group| start_group(&nats, &site, group));
         let names = GROUPS.iter().flat_map(|group| [format!("{group}1"), format!("{group}2")]);
         let (nginx, proxy) = nginx::start(&program, &site, recipe("nginx"), names.zip(relays.iter().flatten()));
-        Some(Self { proxy, _nginx: nginx, relays, _site: site, _nats: nats })
+        Self { proxy, _nginx: nginx, relays, _site: site, _nats: nats }
     }
 
     fn get(&self, group: &str, token: &str, target: &str, headers: &[(&str, &str)]) -> Http {
@@ -153,8 +152,9 @@ impl Groups {
 }
 
 #[test]
+#[ignore = "needs nats-server and nginx"]
 fn events_reach_both_relays_of_their_group_and_no_other() {
-    let Some(groups) = Groups::start() else { return };
+    let groups = Groups::start();
     let streams = GROUPS.map(|group| [(); 2].map(|()| groups.stream(group)));
     assert!(groups.relays.iter().flatten().all(|relay| connections(relay, "sse") == 1));
     // Both groups use the same session name and positions. Each group also publishes after the other.
@@ -168,8 +168,9 @@ fn events_reach_both_relays_of_their_group_and_no_other() {
 }
 
 #[test]
+#[ignore = "needs nats-server and nginx"]
 fn commands_cross_the_relays_of_a_group_but_not_groups() {
-    let Some(groups) = Groups::start() else { return };
+    let groups = Groups::start();
     let mut agent = groups.socket("payments", &agents_token("payments"), "emitter");
     let [mut teammate, mut outsider] = GROUPS.map(|group| groups.socket(group, &jwt(group), "consumer"));
     assert!(groups.relays[0].iter().all(|relay| connections(relay, "websocket") == 1));
@@ -188,8 +189,9 @@ fn commands_cross_the_relays_of_a_group_but_not_groups() {
 }
 
 #[test]
+#[ignore = "needs nats-server and nginx"]
 fn a_cursor_resumes_in_its_group_after_a_relay_stops_and_gets_a_gap_in_another() {
-    let Some(mut groups) = Groups::start() else { return };
+    let mut groups = Groups::start();
     let sent = events("s", 0..4);
     groups.publish("payments", &sent[..1]);
     let first = groups.replay("payments", "start");
@@ -209,8 +211,9 @@ fn a_cursor_resumes_in_its_group_after_a_relay_stops_and_gets_a_gap_in_another()
 }
 
 #[test]
+#[ignore = "needs nats-server and nginx"]
 fn a_group_refuses_the_tokens_and_the_host_name_of_another() {
-    let Some(groups) = Groups::start() else { return };
+    let groups = Groups::start();
     let sent = events("s", 0..1);
     for (group, other) in [("payments", "search"), ("search", "payments")] {
         let history = |token: &str| groups.get(group, token, "/history", &[]).response().status;

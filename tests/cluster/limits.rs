@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::failures::expect_failure;
 use crate::nats::{JETSTREAM, Link, Nats, Site, TOKEN, configure, relay};
 use crate::operation::documented;
-use crate::support::program::{expect_success, find_or_skip};
-use crate::support::{Options, Relay, Sse, Ws, command, event, wait_until};
+use crate::support::program::expect_success;
+use crate::support::{Options, Relay, Sse, Ws, command, event, require, wait_until};
 use crate::{after, events, is_ready, large_events, replay};
 
 /// Returns a server configuration with one account, which needs no login.
@@ -27,9 +27,10 @@ fn edit_stream(nats: &Nats, member: &str, value: u64) {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn event_over_the_accounts_max_payload_gets_413_and_never_reaches_nats() {
     let config = format!("{JETSTREAM}\n{}", account("enabled", "max_payload: 524288"));
-    let Some(nats) = Nats::with(Site::new(), &config) else { return };
+    let nats = Nats::with(Site::new(), &config);
     let relay = nats.relay();
     let refusal = relay.post(&large_events("s", 0..1, 600_000)[0]).expect_refusal(413, "payload-too-large");
     assert!(refusal["detail"].as_str().unwrap().contains("523264 bytes"), "{refusal}");
@@ -39,6 +40,7 @@ fn event_over_the_accounts_max_payload_gets_413_and_never_reaches_nats() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn max_payload_lowered_under_a_running_relay_fails_only_the_oversized_request() {
     // With one connection allowed, the relay cannot ask for the new limit and must find it by halving.
     for connections in [-1, 1] {
@@ -46,7 +48,7 @@ fn max_payload_lowered_under_a_running_relay_fails_only_the_oversized_request() 
             let limits = format!("max_payload: {bytes}, max_connections: {connections}");
             format!("{JETSTREAM}\n{}", account("enabled", &limits))
         };
-        let Some(mut nats) = Nats::with(Site::new(), &config(1 << 20)) else { return };
+        let mut nats = Nats::with(Site::new(), &config(1 << 20));
         let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "60"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
         let (mut consumer, sent) = (Sse::subscribe(&relay, &[]), large_events("s", 0..2, 400_000));
         nats.kill();
@@ -64,8 +66,9 @@ fn max_payload_lowered_under_a_running_relay_fails_only_the_oversized_request() 
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn max_msg_size_lowered_under_running_relays_splits_batches_and_confirms_no_lost_event() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let link = Link::to(nats.address());
     let emitting = relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "60"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
     let (batching, reading) = (nats.relay(), nats.relay());
@@ -90,8 +93,9 @@ fn max_msg_size_lowered_under_running_relays_splits_batches_and_confirms_no_lost
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn stream_that_would_fill_its_account_is_refused_and_the_advised_size_keeps_working() {
-    let Some((servers, _routes)) = Nats::three_with(&account("{ max_file: 24MB }", "")) else { return };
+    let (servers, _routes) = Nats::three_with(&account("{ max_file: 24MB }", ""));
     let wait = ("AEP_CLUSTER_PUBLISH_TIME", "18");
     expect_failure(&servers[0].url(), &[wait, ("AEP_CLUSTER_BYTES", "8MiB")], 1, "to at most 6291456");
     let relay = relay(&servers[0].url(), &[wait, ("AEP_CLUSTER_BYTES", "6291456")]);
@@ -99,8 +103,9 @@ fn stream_that_would_fill_its_account_is_refused_and_the_advised_size_keeps_work
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn existing_stream_with_one_replica_on_three_servers_is_reported() {
-    let Some((servers, _routes)) = Nats::three() else { return };
+    let (servers, _routes) = Nats::three();
     let chosen = relay(&servers[0].url(), &[("AEP_CLUSTER_PUBLISH_TIME", "18"), ("AEP_CLUSTER_REPLICAS", "1")]);
     let unaware = servers[1].relay();
     wait_until("the relay warns", || unaware.stderr().contains("only one replica"));
@@ -108,8 +113,9 @@ fn existing_stream_with_one_replica_on_three_servers_is_reported() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn unset_values_follow_an_edited_stream() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (first, sent) = (relay(&nats.url(), &[("AEP_CLUSTER_STORAGE", "memory")]), events("s", 0..1));
     first.publish(&sent);
     edit_stream(&nats, "max_bytes", 32 << 20);
@@ -119,10 +125,11 @@ fn unset_values_follow_an_edited_stream() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn limits_on_streams_and_pulls_are_named_or_obeyed() {
     let jetstream = "jetstream { store_dir: store, limits { max_request_batch: 10 } }";
     let limits = account("{ max_streams: 1, store_max_stream_bytes: 300MB }", "");
-    let Some(nats) = Nats::with(Site::new(), &format!("{jetstream}\n{limits}")) else { return };
+    let nats = Nats::with(Site::new(), &format!("{jetstream}\n{limits}"));
     expect_failure(&nats.url(), &[("AEP_CLUSTER_BYTES", "")], 1, "lower AEP_CLUSTER_BYTES");
     let (first, sent) = (nats.relay(), events("s", 0..40));
     sent.chunks(1).for_each(|event| first.publish(event));
@@ -133,9 +140,10 @@ fn limits_on_streams_and_pulls_are_named_or_obeyed() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn documented_permissions_are_enough() {
     let users = format!("authorization {{ users: [{{ user: relay, password: hunter2, {} }}] }}", documented("conf"));
-    let Some(nats) = Nats::with(Site::new(), &format!("{JETSTREAM}\n{users}")) else { return };
+    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\n{users}"));
     let login = [("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD", "hunter2"), ("AEP_RELAY_ID", "a")];
     let (relay, sent) = (relay(&nats.url(), &[&login[..], &[("AEP_BUFFER", "1")]].concat()), events("s", 0..5));
     relay.publish(&sent);
@@ -145,12 +153,13 @@ fn documented_permissions_are_enough() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn relay_on_a_leaf_node_uses_the_hubs_domain() {
     let site = Site::new();
     let port = site.address(17422);
     let config = format!("jetstream {{ store_dir: store, domain: hub }}\nleafnodes {{ listen: \"{port}\" }}");
-    let Some(hub) = Nats::with(site, &config) else { return };
-    let leaf = Nats::with(Site::new(), &format!("leafnodes {{ remotes: [{{ url: \"nats://{port}\" }}] }}")).unwrap();
+    let hub = Nats::with(site, &config);
+    let leaf = Nats::with(Site::new(), &format!("leafnodes {{ remotes: [{{ url: \"nats://{port}\" }}] }}"));
     expect_failure(&leaf.url(), &[], 1, "set AEP_CLUSTER_DOMAIN");
     let wrong = [("AEP_CLUSTER_DOMAIN", "other"), ("AEP_CLUSTER_PUBLISH_TIME", "1")];
     expect_failure(&leaf.url(), &wrong, 1, "check AEP_CLUSTER_DOMAIN");
@@ -161,8 +170,9 @@ fn relay_on_a_leaf_node_uses_the_hubs_domain() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn waiting_relay_is_not_ready_until_nats_starts() {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     nats.kill();
     let [relay, mut stopped] = [(); 2].map(|()| relay(&nats.url(), &[("AEP_CLUSTER_WAIT", "on")]));
     let sent = events("s", 0..2);
@@ -189,8 +199,9 @@ fn sigterm_ends_a_startup_that_waits_for_nats() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn slow_refill_logs_its_progress_and_no_outage() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let first = nats.relay();
     large_events("s", 0..100, 60_000).chunks(1).for_each(|event| first.publish(event));
     // The link passes at most 64 KiB in 40 ms, so the refill outlasts both timeouts.
@@ -203,8 +214,11 @@ fn slow_refill_logs_its_progress_and_no_outage() {
 }
 
 #[test]
+#[ignore = "needs nats-server, curl and jq"]
 fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
-    let (Some(nats), Some(_), Some(_)) = (Nats::start(), find_or_skip("curl"), find_or_skip("jq")) else { return };
+    let nats = Nats::start();
+    require::program("curl");
+    require::program("jq");
     let (old, new) = (Relay::start(|options| _ = options.token(TOKEN)), nats.relay());
     let mut agent = Ws::hello(&old, "emitter", "e");
     let secret = event("s", 1).field("capture", r#""full""#).data(r#"{"type":"control.cancel","n":1.50}"#).build();

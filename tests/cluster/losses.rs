@@ -11,12 +11,12 @@ use crate::support::{Relay, Sse, Ws, wait_until};
 use crate::{after, events, is_ready, large_events, replay};
 
 /// Starts NATS with a stream that, unlike one created by a relay, allows deleting records.
-fn lossy_nats() -> Option<Nats> {
-    let nats = Nats::start()?;
+fn lossy_nats() -> Nats {
+    let nats = Nats::start();
     let day_ns = 86_400_000_000_000_u64;
     let config = json!({ "name": "AEP_aep", "subjects": ["aep.aep.log.>"], "max_bytes": 256 << 20, "max_age": day_ns });
     nats.request("$JS.API.STREAM.CREATE.AEP_aep", &config.to_string());
-    Some(nats)
+    nats
 }
 
 /// Returns the subject of the session `s`.
@@ -39,8 +39,9 @@ fn notice_then(sent: &[String], first: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn record_lost_from_history_is_announced_unless_memory_has_it() {
-    let Some(nats) = lossy_nats() else { return };
+    let nats = lossy_nats();
     let (large, small, sent) = (nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..9));
     large.publish(&sent[..3]);
     let lost = store(&nats, &small, &sent[3..6]);
@@ -56,8 +57,9 @@ fn record_lost_from_history_is_announced_unless_memory_has_it() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn loss_of_the_newest_record_of_a_session_is_announced() {
-    let Some(nats) = lossy_nats() else { return };
+    let nats = lossy_nats();
     let (small, sent) = (relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..7));
     small.publish(&sent[..3]);
     let lost = store(&nats, &small, &sent[3..6]);
@@ -77,10 +79,11 @@ fn loss_of_the_newest_record_of_a_session_is_announced() {
 
 /// A diverged replica lacks a record although its sequence numbers are consecutive. Here that is record 2 of `ff`.
 #[test]
+#[ignore = "needs nats-server"]
 fn record_lost_without_a_skipped_sequence_number_is_announced() {
     // The next record reveals the loss by its number, or by its link if another relay wrote it.
     for next in ["ff 3 3", "ee 1 1 9:ff:2"] {
-        let Some(nats) = Nats::start() else { return };
+        let nats = Nats::start();
         let (relay, sent) = (nats.relay(), events("s", 0..4));
         let mut consumer = Ws::consumer(&relay, "{}");
         let first = store(&nats, &relay, &sent[..1]);
@@ -96,8 +99,9 @@ fn record_lost_without_a_skipped_sequence_number_is_announced() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn positions_skipped_by_the_emitter_and_records_without_links_are_not_a_loss() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = relay(&nats.url(), &[("AEP_BUFFER", "1")]);
     let sent: Vec<_> = events("s", 0..40).into_iter().step_by(10).collect();
     relay.publish(&sent[..1]);
@@ -108,10 +112,11 @@ fn positions_skipped_by_the_emitter_and_records_without_links_are_not_a_loss() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
     // The session has parts of seven events, so these are at the end, at the start and in the middle of one.
     for lost in [13, 14, 16] {
-        let Some(nats) = lossy_nats() else { return };
+        let nats = lossy_nats();
         let relay = relay(&nats.url(), &[("AEP_BUFFER", "1"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
         let (sent, cursor) = (large_events("s", 0..30, 20_000), CursorStream::now(&relay, "{}").cursor);
         let records: Vec<_> = sent.chunks(1).map(|event| store(&nats, &relay, event)).collect();
@@ -137,8 +142,9 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn purging_one_session_leaves_another_that_skips_positions_readable() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let (first, kept) = (nats.relay(), events("kept", 0..40).into_iter().step_by(10).collect::<Vec<_>>());
     first.publish(&kept);
     first.publish(&events("s", 0..3));
@@ -150,9 +156,10 @@ fn purging_one_session_leaves_another_that_skips_positions_readable() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_lost_record_is_counted_once_and_costs_other_sessions_no_extra_read() {
     for lost in [1, 2] {
-        let Some(nats) = lossy_nats() else { return };
+        let nats = lossy_nats();
         let (relay, sent) = (relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..3));
         let publish_others = |seq| (0..50).for_each(|name| relay.publish(&events(&name.to_string(), seq..seq + 1)));
         publish_others(0);

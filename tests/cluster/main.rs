@@ -1,4 +1,4 @@
-//! Several relays on real `nats-server` processes. Without that program, the tests skip unless `AEP_INTEROP=require`.
+//! Several relays on real `nats-server` processes.
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 

@@ -10,9 +10,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread;
 
-use crate::support::program::{find_or_skip, signal};
+use crate::support::program::signal;
 use crate::support::proxy::Proxy;
-use crate::support::{DEADLINE, Options, Relay, wait_until};
+use crate::support::{DEADLINE, Options, Relay, require, wait_until};
 
 pub const TOKEN: &str = "sesame";
 pub const JETSTREAM: &str = "jetstream { store_dir: store }";
@@ -58,23 +58,23 @@ pub struct Nats {
 }
 
 impl Nats {
-    pub fn start() -> Option<Self> {
+    pub fn start() -> Self {
         Self::with(Site::new(), JETSTREAM)
     }
 
-    pub fn with(site: Site, config: &str) -> Option<Self> {
+    pub fn with(site: Site, config: &str) -> Self {
         site.configure(config);
-        let nats = Self { child: Self::spawn(&site)?, site };
+        let nats = Self { child: Self::spawn(&site), site };
         wait_until("NATS listens", || TcpStream::connect(nats.address()).is_ok());
-        Some(nats)
+        nats
     }
 
     /// Starts three clustered servers. `routes[a][b]` carries the connections that server `a` opens to server `b`.
-    pub fn three() -> Option<(Vec<Self>, Vec<Vec<Link>>)> {
+    pub fn three() -> (Vec<Self>, Vec<Vec<Link>>) {
         Self::three_with("")
     }
 
-    pub fn three_with(config: &str) -> Option<(Vec<Self>, Vec<Vec<Link>>)> {
+    pub fn three_with(config: &str) -> (Vec<Self>, Vec<Vec<Link>>) {
         let sites = [Site::new(), Site::new(), Site::new()];
         let routes: Vec<Vec<Link>> =
             (0..3).map(|_| sites.iter().map(|to| Link::to(to.address(16222))).collect()).collect();
@@ -87,12 +87,12 @@ impl Nats {
             );
             Self::with(site, &format!("{JETSTREAM}\n{config}\nserver_name: n{index}\ncluster {{ {cluster} }}"))
         };
-        Some((sites.into_iter().enumerate().map(start).collect::<Option<_>>()?, routes))
+        (sites.into_iter().enumerate().map(start).collect(), routes)
     }
 
-    fn spawn(site: &Site) -> Option<Child> {
-        let mut command = Command::new(find_or_skip("nats-server")?);
-        Some(command.args(["-c", "nats.conf"]).current_dir(&site.directory).stdin(Stdio::null()).spawn().unwrap())
+    fn spawn(site: &Site) -> Child {
+        let mut command = Command::new(require::program("nats-server"));
+        command.args(["-c", "nats.conf"]).current_dir(&site.directory).stdin(Stdio::null()).spawn().unwrap()
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -123,7 +123,7 @@ impl Nats {
     }
 
     pub fn restart(&mut self) {
-        self.child = Self::spawn(&self.site).unwrap();
+        self.child = Self::spawn(&self.site);
     }
 
     pub fn signal(&self, name: &str) {

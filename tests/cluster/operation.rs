@@ -7,8 +7,8 @@ use std::process::Command;
 
 use crate::failures::expect_failure;
 use crate::nats::{JETSTREAM, Link, Nats, Site, TOKEN, relay};
-use crate::support::program::{expect_success, find_or_skip};
-use crate::support::{Http, Relay, Sse, request, wait_until};
+use crate::support::program::expect_success;
+use crate::support::{Http, Relay, Sse, request, require, wait_until};
 use crate::tool::{self, Program};
 use crate::{admin, events, replay};
 
@@ -24,8 +24,9 @@ pub fn first_block(text: &'static str, language: &str) -> &'static str {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn documented_three_commands_start_a_cluster() {
-    let Some(server) = find_or_skip("nats-server") else { return };
+    let server = require::program("nats-server");
     let site = Site::new();
     let start = |line: &str| {
         let line = line.trim_end_matches('&').replace("127.0.0.1", &site.ip.to_string());
@@ -50,8 +51,9 @@ fn documented_three_commands_start_a_cluster() {
 }
 
 #[test]
+#[ignore = "needs nats-server and openssl"]
 fn tls_and_credentials_are_verified() {
-    let Some(openssl) = find_or_skip("openssl") else { return };
+    let openssl = require::program("openssl");
     let site = Site::new();
     let arguments = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -subj /CN=nats \
@@ -61,7 +63,7 @@ fn tls_and_credentials_are_verified() {
     expect_success(Command::new(openssl).args(arguments.split(' ')).current_dir(&site.directory));
     let ca = site.directory.join("cert.pem").display().to_string();
     let config = "tls { cert_file: cert.pem, key_file: key.pem }\nauthorization { user: relay, password: hunter2 }";
-    let Some(nats) = Nats::with(site, &format!("{JETSTREAM}\n{config}")) else { return };
+    let nats = Nats::with(site, &format!("{JETSTREAM}\n{config}"));
     let url = format!("tls://{}", nats.address());
     let [ca, user, password] =
         [("AEP_CLUSTER_CA", &*ca), ("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD", "hunter2")];
@@ -72,13 +74,14 @@ fn tls_and_credentials_are_verified() {
     secure.publish(&events("s", 0..1));
     assert!(!secure.stderr().contains("cannot ask NATS"));
     assert!(!(secure.stderr() + &admin(&secure, "/state").text()).contains("hunter"));
-    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\nauthorization {{ token: hunter2 }}")).unwrap();
+    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\nauthorization {{ token: hunter2 }}"));
     relay(&nats.url(), &[password]).publish(&events("s", 0..1));
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn members_are_listed_and_leave_at_shutdown() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let [a, mut b] = ["a", "b"].map(|id| relay(&nats.url(), &[("AEP_RELAY_ID", id)]));
     let _unrelated = relay(&nats.url(), &[("AEP_CLUSTER_NAME", "other")]);
     let members = || {
@@ -97,8 +100,9 @@ fn members_are_listed_and_leave_at_shutdown() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn relay_id_is_refused_while_in_use_and_free_after_a_crash() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let id = ("AEP_RELAY_ID", "a");
     let mut first = relay(&nats.url(), &[id]);
     expect_failure(&nats.url(), &[id], 1, "another running relay already has the id a");
@@ -108,8 +112,9 @@ fn relay_id_is_refused_while_in_use_and_free_after_a_crash() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn memory_budget_includes_the_cluster() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let memory = ("AEP_MEMORY", "200MiB");
     let fitted = relay(&nats.url(), &[memory, ("AEP_LOG", "info")]);
     wait_until("the defaults are reduced", || fitted.stderr().contains("reduced to fit the memory budget of 200 MiB"));
@@ -119,8 +124,9 @@ fn memory_budget_includes_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn only_a_clustered_relay_runs_the_cluster_thread() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let has_thread = |relay: Relay| {
         let mut threads = fs::read_dir(format!("/proc/{}/task", relay.pid())).unwrap().flatten();
         threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name == "cluster\n"))
@@ -136,8 +142,10 @@ fn documented_nginx(nginx: &Path, site: &Site, relays: &[Relay; 3]) -> (Program,
 }
 
 #[test]
+#[ignore = "needs nats-server and nginx"]
 fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
-    let (Some(nats), Some(nginx)) = (Nats::start(), find_or_skip("nginx")) else { return };
+    let nats = Nats::start();
+    let nginx = require::program("nginx");
     let (link, site, sent) = (Link::to(nats.address()), Site::new(), events("s", 0..9));
     let relays = [relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]), nats.relay(), nats.relay()];
     link.hold(true, true);
@@ -159,12 +167,12 @@ fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
 }
 
 #[test]
+#[ignore = "needs nats-server, Python, the reference relay and nginx"]
 fn sdk_smoke_suites_pass_through_nginx_round_robin() {
-    let (Some(nats), Some(nginx)) = (Nats::start(), find_or_skip("nginx")) else { return };
-    let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference");
-    let Some(python) = std::env::var_os("AEP_PYTHON").filter(|_| sdk.is_dir()) else {
-        return crate::support::skip("the SDK's test suites", "run tests/reference/install and set AEP_PYTHON");
-    };
+    let nats = Nats::start();
+    let nginx = require::program("nginx");
+    require::reference_relay();
+    let python = require::python(&["aep_sdk"]);
     let (relays, site) = ([nats.relay(), nats.relay(), nats.relay()], Site::new());
     let (_nginx, balancer) = documented_nginx(&nginx, &site, &relays);
     let mut suites = tool::command(python, &relays[0]);
@@ -174,9 +182,10 @@ fn sdk_smoke_suites_pass_through_nginx_round_robin() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 #[cfg(feature = "load-generator")]
 fn load_generator_verifies_consumers_that_move_between_relays() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relays = [nats.relay(), nats.relay(), nats.relay()];
     let targets = relays.each_ref().map(|relay| format!("http://{}", relay.address())).join(",");
     let arguments =
@@ -186,8 +195,9 @@ fn load_generator_verifies_consumers_that_move_between_relays() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_cluster_refuses_to_erase_a_session() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let relay = nats.relay();
     let refusal = relay.request("DELETE", "/history?session=s", &[], b"").expect_refusal(501, "unsupported");
     assert!(refusal.to_string().contains("NATS"), "{refusal}");

@@ -137,7 +137,7 @@ impl SavedStream {
 }
 
 fn with_all_relays_restarted(loss: Loss) {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     let mut first = nats.relay();
     publish(&first, 0..2);
     let saved = SavedStream::take(&nats, loss);
@@ -154,7 +154,7 @@ fn with_all_relays_restarted(loss: Loss) {
 }
 
 fn with_a_relay_running(loss: Loss) {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     let (running, mut stopped) = (nats.relay(), nats.relay());
     // These cursors are not ahead of the saved data, but their consumers miss the lost events.
     let early = [cursors_after(&running, 0..1), cursors_after(&stopped, 1..2)].concat();
@@ -174,48 +174,57 @@ fn with_a_relay_running(loss: Loss) {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_restored_store_directory_is_a_gap_after_all_relays_restart() {
     with_all_relays_restarted(Loss::StoreCopy);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_restored_store_directory_is_a_gap_with_a_relay_running() {
     with_a_relay_running(Loss::StoreCopy);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_lost_tail_is_a_gap_after_all_relays_restart() {
     with_all_relays_restarted(Loss::Tail);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_lost_tail_is_a_gap_with_a_relay_running() {
     with_a_relay_running(Loss::Tail);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_restored_backup_is_a_gap_after_all_relays_restart() {
     with_all_relays_restarted(Loss::Backup);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_restored_backup_is_a_gap_with_a_relay_running() {
     with_a_relay_running(Loss::Backup);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_recreated_stream_is_a_gap_after_all_relays_restart() {
     with_all_relays_restarted(Loss::Deletion);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_recreated_stream_is_a_gap_with_a_relay_running() {
     with_a_relay_running(Loss::Deletion);
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_restore_is_a_gap_on_a_relay_that_was_cut_off_during_the_lost_records() {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     let (cut_off, mut killed) = (nats.relay(), nats.relay());
     // The restart closes the paused relay's connection, so that no later record waits in its socket.
     cut_off.signal("STOP");
@@ -235,8 +244,9 @@ fn a_restore_is_a_gap_on_a_relay_that_was_cut_off_during_the_lost_records() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_purge_is_a_gap_on_running_and_new_relays() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let mut running = nats.relay();
     let cursors = cursors_after(&running, 0..2);
     publish(&running, 2..4);
@@ -251,8 +261,9 @@ fn a_purge_is_a_gap_on_running_and_new_relays() {
 
 /// No relay can know of the lost events, and the cursors are not ahead of the restored data.
 #[test]
+#[ignore = "needs nats-server"]
 fn the_restored_record_gives_a_gap_to_cursors_from_before_the_backup() {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     let mut first = nats.relay();
     let cursors = cursors_after(&first, 0..2);
     let saved = SavedStream::take(&nats, Loss::StoreCopy);
@@ -272,8 +283,9 @@ fn the_restored_record_gives_a_gap_to_cursors_from_before_the_backup() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_revoked_cursor_from_before_the_refill_gets_every_event() {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     let mut first = nats.relay();
     let mut kept = publish(&first, 0..1);
     let saved = SavedStream::take(&nats, Loss::StoreCopy);
@@ -309,8 +321,9 @@ fn expect_each_event_once_for_two_subscriptions(relay: &Relay, cursor: &str, eve
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
-    let Some(mut nats) = Nats::start() else { return };
+    let mut nats = Nats::start();
     let mut relay = nats.relay();
     let (mut cursors, mut sent) = (Vec::new(), Vec::new());
     for round in 0..3 {
@@ -338,8 +351,9 @@ fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_stopped_relays_last_cursor_resumes_on_a_relay_that_refills_only_the_end_of_the_stream() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let mut first = relay(&nats.url(), &[("AEP_CORES", "1")]);
     let mut live = CursorStream::now(&first, "{}");
     for seq in 0..24 {
@@ -354,8 +368,9 @@ fn a_stopped_relays_last_cursor_resumes_on_a_relay_that_refills_only_the_end_of_
 
 /// The new relay may have read no earlier heartbeat, and must not have to wait for the next one.
 #[test]
+#[ignore = "needs nats-server"]
 fn a_relay_states_its_tag_when_it_answers_a_join() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let _relay = nats.relay();
     let record = |sequence: u64| {
         let reply = nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &format!(r#"{{"seq":{sequence}}}"#));
@@ -368,8 +383,9 @@ fn a_relay_states_its_tag_when_it_answers_a_join() {
 
 /// Earlier versions use the lowest entry as the base.
 #[test]
+#[ignore = "needs nats-server"]
 fn a_cursor_without_a_tag_resumes_and_so_does_every_cursor_of_its_replay() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let first = nats.relay();
     let tagged = cursors_after(&first, 0..2).remove(0);
     let digits = |number: u64, count: u32| -> String {

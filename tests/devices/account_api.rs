@@ -138,7 +138,7 @@ fn long_lists_come_in_pages() {
 ///
 /// `BENCH_ACCOUNTS` and `BENCH_CONNECTIONS` set the size. `BENCH_DATABASE_URL` selects an empty PostgreSQL database.
 #[test]
-#[ignore = "a benchmark"]
+#[ignore = "a measurement"]
 #[allow(clippy::print_stdout, reason = "it reports a measurement")]
 fn account_creation_benchmark() {
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());

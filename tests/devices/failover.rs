@@ -39,8 +39,9 @@ fn expect_routing(server: &Server, secret: &str, desktop: &str, phone: &str) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn devices_move_to_the_standby_after_sigterm() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
     let mut first = relay(&url, |_| {});
     await_active(&first);
@@ -60,8 +61,9 @@ fn devices_move_to_the_standby_after_sigterm() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_paused_relay_closes_its_devices_and_routes_again_when_it_regains_the_lease() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
     // The sessions are in another database, which then holds the lease.
     let with_sessions = |options: &mut Options| {
@@ -87,8 +89,9 @@ fn a_paused_relay_closes_its_devices_and_routes_again_when_it_regains_the_lease(
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_second_store_in_the_same_database_cannot_route_devices() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
     let first = relay(&url, |_| {});
     await_active(&first);

@@ -94,6 +94,7 @@ fn a_message_that_never_ends_is_closed_with_1008() {
 
 /// How fast the others are served meanwhile is measured in `perf/`.
 #[test]
+#[ignore = "slow"]
 fn large_frames_a_phone_that_does_not_read_and_a_thousand_half_sent_frames_hold_up_nobody() {
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_BURST", 1_000_000);

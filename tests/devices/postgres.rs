@@ -8,8 +8,7 @@ use crate::gorush::PushServer;
 use crate::jwt::{self, JwtRelay};
 use crate::server::{Server, new_id, scratch};
 use crate::support::postgres::{Postgres, psql, url};
-use crate::support::program::find_or_skip;
-use crate::support::{Options, wait_until};
+use crate::support::{Options, require, wait_until};
 use crate::{account_api, storage};
 
 /// Runs `account list` with one setting, and expects this error, or success if it is empty.
@@ -27,8 +26,9 @@ fn expect(url: &str, error: &str) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn every_sslmode_connects_or_fails_as_documented() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url =
         |rest: &str| url(&[postgres.port], &rest.replace("ROOT=", &format!("sslrootcert={}", postgres.files.path(""))));
     for (rest, error) in [
@@ -72,8 +72,9 @@ fn every_sslmode_connects_or_fails_as_documented() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn rotated_password_in_the_url_file_is_used_on_reconnect_and_does_not_block_a_reload() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let (file, first) = (postgres.files.path("database url"), url(&[postgres.port], "plain"));
     fs::write(&file, &first).unwrap();
     let server = Server::start(|options| _ = options.env("AEP_DATABASE_URL_FILE", &file));
@@ -90,8 +91,9 @@ fn rotated_password_in_the_url_file_is_used_on_reconnect_and_does_not_block_a_re
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let standby = postgres.standby();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     expect(&url(&[silent.local_addr().unwrap().port(), standby, postgres.port], "secure"), "");
@@ -116,8 +118,10 @@ fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and pgbouncer"]
 fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
-    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    require::program("pgbouncer");
+    let mut postgres = Postgres::start();
     let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
     let pooled = url(&[port], "plain");
     let server = Server::managed(&pooled, &pushes.url);
@@ -135,8 +139,10 @@ fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and pgbouncer"]
 fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
-    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    require::program("pgbouncer");
+    let mut postgres = Postgres::start();
     let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
     expect(&url(&[port], "plain?prepared_statements=1"), "prepared_statements must be true or false");
     let server = Server::managed(&url(&[postgres.port], "plain?prepared_statements=true"), &pushes.url);
@@ -155,8 +161,9 @@ fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn schema_1_is_migrated_by_its_owner_and_then_served_by_a_role_without_create() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let (restricted, pushes) = (url(&[postgres.port], "secure"), PushServer::start(&[]));
     postgres.admin(
         "secure",
@@ -170,8 +177,9 @@ fn schema_1_is_migrated_by_its_owner_and_then_served_by_a_role_without_create() 
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn schema_2_is_migrated_and_jwts_have_the_same_guarantees_as_on_sqlite() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
     psql(&url, jwt::SCHEMA_2);
     let relay = JwtRelay::start(&url, "");

@@ -296,8 +296,9 @@ fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn an_https_push_server_must_have_a_trusted_certificate() {
-    let Some(files) = Certificates::new() else { return };
+    let files = Certificates::new();
     let chain = vec![CertificateDer::from_pem_file(files.path("server.crt")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(files.path("server.key")).unwrap();
     #[allow(deprecated, reason = "this build has only one crypto provider")]

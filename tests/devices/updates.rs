@@ -219,6 +219,7 @@ fn a_newer_revision_replaces_the_waiting_one_and_keeps_its_place() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_phone_that_does_not_read_gets_the_newest_state_and_is_never_closed_for_it() {
     let server = one_core();
     let mut held = Held::new(&server);

@@ -38,8 +38,9 @@ fn commands_do_not_upgrade_a_file_that_an_older_relay_uses() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn on_postgresql_only_migrate_upgrades_the_tables_of_a_running_older_relay() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
     let server = Server::on(scratch("upgrade"), &url, |_| {});
     server.account("ann");
@@ -75,8 +76,9 @@ fn migrate_upgrades_existing_files_and_creates_none() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn migrate_prepares_device_failover_for_a_role_without_create() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let (directory, pushes) = (scratch("migrate"), PushServer::start(&[]));
     postgres.admin("plain", "ALTER DATABASE plain OWNER TO admin; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
     postgres.admin("plain", SCHEMA_1);
@@ -98,8 +100,9 @@ fn migrate_prepares_device_failover_for_a_role_without_create() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn an_upgrade_finds_its_tables_in_a_later_schema_of_the_search_path() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
     psql(&url, SCHEMA_1);
     // The default search path starts with the schema that is named after the role.

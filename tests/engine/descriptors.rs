@@ -10,15 +10,14 @@ use std::time::Duration;
 use rlimit::Resource;
 use socket2::{Domain, Socket, Type};
 
-use crate::harness::{passes_alone, start};
+use crate::harness::start;
+use crate::subprocess;
 
 #[test]
 fn without_descriptors_clients_are_refused_until_some_are_free() {
-    passes_alone("descriptors::in_a_process_of_its_own");
+    subprocess::run(&[], in_a_process_of_its_own);
 }
 
-#[test]
-#[ignore = "lowers the limit of its process: run by the test above"]
 fn in_a_process_of_its_own() {
     let server = start(1);
     let mut before = server.client();

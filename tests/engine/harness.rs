@@ -157,25 +157,6 @@ impl Drop for Server {
     }
 }
 
-/// Runs an ignored test in a process of its own, which has to die with that message.
-pub fn dies_of(test: &str, message: &str) {
-    let output = alone(test);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains(message), "{}: {said}", output.status);
-}
-
-/// Runs an ignored test in a process of its own, where it has to pass.
-pub fn passes_alone(test: &str) {
-    let output = alone(test);
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("1 passed"), "{}: {said}", output.status);
-}
-
-fn alone(test: &str) -> std::process::Output {
-    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", test, "--ignored", "--nocapture"]).output().unwrap()
-}
-
 pub struct Client {
     pub stream: TcpStream,
     buffer: Vec<u8>,

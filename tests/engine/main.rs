@@ -19,6 +19,8 @@ mod pacing;
 mod posts;
 mod service;
 mod streams;
+#[path = "../support/subprocess.rs"]
+mod subprocess;
 mod three;
 mod timers;
 mod traps;

@@ -6,8 +6,9 @@ use std::time::Duration;
 use aep_relay::engine::Outcome;
 use aep_relay::limits::Limits;
 
-use crate::harness::{Client, Server, dies_of, start, start_with, wait_until};
+use crate::harness::{Client, Server, start, start_with, wait_until};
 use crate::service::Settings;
+use crate::subprocess;
 
 /// Starts a server, and also returns the settings that its services share with the test.
 fn start_set(cores: usize, configure: impl FnOnce(&mut Limits, &mut Settings)) -> (Server, Settings) {
@@ -168,28 +169,18 @@ fn a_drain_waits_for_mail_that_was_not_taken() {
 }
 
 #[test]
-fn mail_that_breaks_the_rules_of_its_lane_is_found() {
-    dies_of("pacing::mail_without_asking", "client input was sent without a check for capacity");
-    dies_of("pacing::ingest_mail_behind_its_end", "only replies may be sent after the end of a lane");
-    dies_of("pacing::fanout_mail_behind_its_end", "only replies may be sent after the end of a lane");
+fn mail_sent_without_a_capacity_check_panics() {
+    subprocess::expect_failure("client input was sent without a check for capacity", || ask("/unasked", false));
 }
 
 #[test]
-#[ignore = "ends the process; run by the test above"]
-fn mail_without_asking() {
-    ask("/unasked", false);
+fn ingest_mail_after_the_end_of_its_lane_panics() {
+    subprocess::expect_failure("only replies may be sent after the end of a lane", || ask("/late/ingest", true));
 }
 
 #[test]
-#[ignore = "ends the process; run by the test above"]
-fn ingest_mail_behind_its_end() {
-    ask("/late/ingest", true);
-}
-
-#[test]
-#[ignore = "ends the process; run by the test above"]
-fn fanout_mail_behind_its_end() {
-    ask("/late/fanout", true);
+fn fanout_mail_after_the_end_of_its_lane_panics() {
+    subprocess::expect_failure("only replies may be sent after the end of a lane", || ask("/late/fanout", true));
 }
 
 fn ask(path: &str, then_stop: bool) {

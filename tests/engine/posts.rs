@@ -10,8 +10,9 @@ use aep_relay::engine::{Outcome, Poster, spawn};
 use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::Metrics;
 
-use crate::harness::{Client, Server, bind, dies_of, of_network, run, wait_until};
+use crate::harness::{Client, Server, bind, of_network, run, wait_until};
 use crate::service::{Demo, Letter, NUMBERED_BYTES, Numbered, Settings};
+use crate::subprocess;
 
 const LETTERS: usize = 100_000;
 
@@ -149,11 +150,9 @@ fn who_waits_for_room_of_a_core_waits_no_longer_than_it_lives() {
 
 #[test]
 fn who_panics_on_such_a_thread_takes_the_process_with_it() {
-    dies_of("posts::a_thread_that_panics", "it is over");
+    subprocess::expect_failure("it is over", a_thread_that_panics);
 }
 
-#[test]
-#[ignore = "ends the process; run by the test above"]
 fn a_thread_that_panics() {
     let thread = spawn("panics", || panic!("it is over")).unwrap();
     let _joined = thread.join();

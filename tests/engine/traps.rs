@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use aep_relay::ops::metrics::Format;
 
-use crate::harness::{client_frame, dies_of, start, start_with, wait_until};
+use crate::harness::{client_frame, start, start_with, wait_until};
 use crate::service::Settings;
+use crate::subprocess;
 
 const TEXT: u8 = 0x81;
 
@@ -68,11 +69,9 @@ fn an_overflow_is_followed_by_a_turn_without_sleeping() {
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
 fn an_answer_that_never_comes_is_found_when_the_service_is_quiescent() {
-    dies_of("traps::a_request_is_forgotten", "a quiescent service has an unanswered request");
+    subprocess::expect_failure("a quiescent service has an unanswered request", a_request_is_forgotten);
 }
 
-#[test]
-#[ignore = "ends its process; another test starts it"]
 fn a_request_is_forgotten() {
     let mut server = start_with(2, |limits, _| limits.drain_time = Duration::from_secs(2));
     let request = "GET /forgotten HTTP/1.1\r\nHost: x\r\n\r\n";

@@ -17,8 +17,9 @@ pub fn start(port: u16) -> (Relay, SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn an_operator_sees_who_is_behind_and_sends_them_away() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let (mut relay, admin) = start(0);
     let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
     page.wait("the token is asked for", "document.activeElement.id === 'token'");
@@ -73,8 +74,9 @@ fn an_operator_sees_who_is_behind_and_sends_them_away() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn disconnect_buttons_do_not_move_under_the_pointer() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let (relay, admin) = start(0);
     let _streams = [(); 2].map(|()| Sse::open(&relay, "/stream"));
     let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
@@ -99,9 +101,10 @@ fn disconnect_buttons_do_not_move_under_the_pointer() {
 }
 
 #[test]
+#[ignore = "needs Chromium and PostgreSQL"]
 fn the_page_shows_the_role_before_and_after_a_takeover() {
-    let Some(program) = Chromium::find() else { return };
-    let Some(database) = postgres::Postgres::start() else { return };
+    let program = Chromium::find();
+    let database = postgres::Postgres::start();
     let start = || {
         Relay::start(|options| {
             options.env("AEP_SESSIONS", "on").env("AEP_SESSION_DATABASE_URL", postgres::url(&[database.port], "plain"));

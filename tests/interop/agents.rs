@@ -27,29 +27,28 @@ const HELD: &[&str] = &["--wait=5m", "--wait-unattended=5s"];
 pub const AWAY: &[&str] = &["--capture=redacted", "--wait-while-away", "--wait-unattended=1m"];
 
 #[test]
+#[ignore = "needs Qwen Code and network namespaces"]
 fn the_real_qwen_code_runs_a_command_only_if_it_is_allowed() {
-    run_isolated("agents::qwen_code_inside_the_network_namespace");
+    run_isolated(qwen_code_inside_the_network_namespace);
 }
 
 #[test]
+#[ignore = "needs Qwen Code and network namespaces"]
 fn the_real_qwen_code_waits_while_its_user_is_away_except_for_its_plan() {
-    run_isolated("agents::absence_from_qwen_code_inside_the_network_namespace");
+    run_isolated(absence_from_qwen_code_inside_the_network_namespace);
 }
 
 #[test]
+#[ignore = "needs Gemini CLI and network namespaces"]
 fn the_real_gemini_cli_shows_its_question_as_waiting_in_the_terminal() {
-    run_isolated("agents::gemini_cli_inside_the_network_namespace");
+    run_isolated(gemini_cli_inside_the_network_namespace);
 }
 
-fn run_isolated(name: &str) {
-    if std::env::var_os("AEP_AGENTS").is_none() {
-        return skip("Qwen Code and Gemini CLI", "set AEP_AGENTS; see docs/contributing/development.md");
-    }
-    namespace::run(name);
+fn run_isolated(body: fn()) {
+    require::variable("AEP_AGENTS", "Qwen Code and Gemini CLI");
+    namespace::run(body);
 }
 
-#[test]
-#[ignore = "a test above starts it in a network namespace"]
 fn qwen_code_inside_the_network_namespace() {
     const FILES: [&str; 3] = ["allowed.txt", "denied.txt", "unattended.txt"];
     let (mut agent, model) = start_qwen_code("default", HELD);
@@ -78,8 +77,6 @@ fn qwen_code_inside_the_network_namespace() {
     assert!(!agent.project.join(FILES[1]).exists());
 }
 
-#[test]
-#[ignore = "a test above starts it in a network namespace"]
 fn absence_from_qwen_code_inside_the_network_namespace() {
     let (mut agent, model) = start_qwen_code("plan", AWAY);
     agent.pretend_absence();
@@ -142,8 +139,6 @@ fn qwen_command(command: &str) -> ModelReply {
     qwen_call("run_shell_command", &json!({"command": command, "is_background": false}))
 }
 
-#[test]
-#[ignore = "a test above starts it in a network namespace"]
 fn gemini_cli_inside_the_network_namespace() {
     let model = ScriptedModel::start(|request| {
         let part = if request["contents"].to_string().contains("functionResponse") {

@@ -132,8 +132,9 @@ fn session_event(id: &str, kind: &str, payload: Value, delivery: Value) -> Strin
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let mut desk = Desk::open();
     let directory = crate::support::scratch("browser");
     let relay = Relay::start(|options| {
@@ -189,8 +190,9 @@ fn runs(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_page_follows_publishes_and_comes_back() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let mut desk = Desk::open();
     let origin = desk.origin();
     let configure = |options: &mut Options| {
@@ -249,8 +251,9 @@ fn a_page_follows_publishes_and_comes_back() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_page_of_another_origin_gets_nothing() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let mut desk = Desk::open();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_ORIGINS", "https://good.example");

@@ -15,14 +15,11 @@ pub struct Chromium {
 }
 
 impl Chromium {
-    /// The program; without one the test says that it is skipped.
+    /// Returns the path of the browser.
     #[track_caller]
-    pub fn find() -> Option<PathBuf> {
-        let found = tool::find(&["chromium", "chromium-browser", "google-chrome"]);
-        if found.is_none() {
-            tool::skip("chromium");
-        }
-        found
+    pub fn find() -> PathBuf {
+        let found = ["chromium", "chromium-browser", "google-chrome"].into_iter().find_map(require::find_program);
+        require::present("Chromium", "apt install chromium", found)
     }
 
     /// Starts it with this address.

@@ -73,8 +73,9 @@ fn upload(relay: &Relay, length: usize) -> Http {
 }
 
 #[test]
+#[ignore = "needs libfaketime"]
 fn nothing_ends_early_and_everything_goes_on_in_order() {
-    let Some(clock) = Clock::new() else { return };
+    let clock = Clock::new();
     let mut relay = clock.start(|options| {
         options.token("sesame").env("AEP_HEARTBEAT", 1);
         for name in ["AEP_HEAD_TIME", "AEP_BODY_TIME", "AEP_IDLE_TIME", "AEP_HELLO_TIME"] {
@@ -163,8 +164,9 @@ fn nothing_ends_early_and_everything_goes_on_in_order() {
 }
 
 #[test]
+#[ignore = "needs libfaketime"]
 fn nothing_outlives_its_deadline() {
-    let Some(clock) = Clock::new() else { return };
+    let clock = Clock::new();
     let relay = clock.start(|options| {
         options.token("sesame");
         for name in ["AEP_HEAD_TIME", "AEP_BODY_TIME", "AEP_IDLE_TIME", "AEP_HELLO_TIME"] {
@@ -189,9 +191,10 @@ fn nothing_outlives_its_deadline() {
 
 /// The smallest queue there is, and bursts far over it: publishers wait, in real time, for readers that read.
 #[test]
+#[ignore = "needs libfaketime"]
 fn pacing_neither_freezes_nor_lets_a_burst_through() {
     const EVENTS: u64 = 1500;
-    let Some(clock) = Clock::new() else { return };
+    let clock = Clock::new();
     let relay = clock.start(|options| {
         options.env("AEP_MAX_BODY", 4 << 10);
     });
@@ -223,8 +226,9 @@ fn pacing_neither_freezes_nor_lets_a_burst_through() {
 
 /// What nobody acknowledges is tried again and given up by the clock that does not jump.
 #[test]
+#[ignore = "needs libfaketime"]
 fn deliveries_are_given_up_in_their_time() {
-    let Some(clock) = Clock::new() else { return };
+    let clock = Clock::new();
     let relay = clock.start(|options| {
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", scratch("clock-data").display());
     });

@@ -53,28 +53,17 @@ wire_api = "responses"
 "#;
 
 #[test]
+#[ignore = "needs Codex, Chromium and network namespaces"]
 fn the_real_codex_runs_a_command_only_if_the_watch_page_allows_it() {
-    run_in_network_namespace("codex::inside_the_network_namespace");
+    run_in_network_namespace(inside_the_network_namespace);
 }
 
-/// Runs an ignored test in a new network namespace, unless a program that it needs is missing.
-fn run_in_network_namespace(name: &str) {
-    if has_codex() && Chromium::find().is_some() {
-        namespace::run(name);
-    }
+/// Runs the body of a test that uses Codex in a new network namespace.
+fn run_in_network_namespace(body: fn()) {
+    require::variable("AEP_CODEX", "Codex");
+    namespace::run(body);
 }
 
-/// Returns whether Codex is installed, and reports the test as skipped if it is not.
-fn has_codex() -> bool {
-    let is_installed = std::env::var_os("AEP_CODEX").is_some();
-    if !is_installed {
-        skip("the Codex CLI", "install the npm package @openai/codex, and set AEP_CODEX to its codex program");
-    }
-    is_installed
-}
-
-#[test]
-#[ignore = "the test above starts it in a network namespace"]
 fn inside_the_network_namespace() {
     assert_isolated();
     let home = Home::new();
@@ -90,7 +79,7 @@ fn inside_the_network_namespace() {
     });
     configure_codex(&home, model);
     let url = format!("http://127.0.0.1:8787/#token={}", token.trim());
-    let mut page = Page::open(&Chromium::find().unwrap(), &relay, &url);
+    let mut page = Page::open(&Chromium::find(), &relay, &url);
 
     for (button, runs) in [("Allow", true), ("Deny", false)] {
         let project = home.0.join(button);

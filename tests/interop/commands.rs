@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::schemas::assert_valid;
 use crate::support::*;
-use crate::tool::{self, Program};
+use crate::tool::Program;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_aep-relay");
 
@@ -32,19 +32,17 @@ impl Cli {
         Program::start(self.command(BINARY).args(arguments.split(' ')))
     }
 
-    /// Returns what a command prints on a terminal, or `None` if util-linux's `script` is missing.
-    fn on_terminal(&self, arguments: &str) -> Option<String> {
-        let Some(script) = tool::find(&["script"]) else {
-            tool::skip("script");
-            return None;
-        };
+    /// Returns what a command prints on a terminal.
+    fn on_terminal(&self, arguments: &str) -> String {
+        let script = require::program("script");
         let mut command = self.command(script);
         command.env("BINARY", BINARY).args(["-qec", &format!("\"$BINARY\" {arguments}"), "/dev/null"]);
-        Some(Program::start(&mut command).rest().join("\n"))
+        Program::start(&mut command).rest().join("\n")
     }
 }
 
 #[test]
+#[ignore = "needs Python with jsonschema"]
 fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
     let relay = Relay::start(|options| {
         options.token("sesame");
@@ -84,6 +82,7 @@ fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
     let relay = Relay::plain();
     let padding = "x".repeat(400);
@@ -95,7 +94,7 @@ fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
                     "choices": [{"id": "prod", "label": "Production"}]}],
     });
     relay.publish(&[event("s", 0).id("q-1").kind("attention.requested").data(&data.to_string()).build()]);
-    let Some(screen) = Cli::of(&relay).on_terminal("tail --from=all -n1") else { return };
+    let screen = Cli::of(&relay).on_terminal("tail --from=all -n1");
     let lines: Vec<&str> = screen.lines().map(str::trim).collect();
     assert!(lines[0].ends_with(&format!("echo {padding}\\nrm -rf build  s")), "{screen}");
     assert_eq!(
@@ -110,6 +109,7 @@ fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn control_characters_are_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
     let relay = Relay::plain();
     let cli = Cli::of(&relay);
@@ -123,13 +123,14 @@ fn control_characters_are_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
     let tail = "tail --from=all -n1";
     assert_eq!(cli.start(tail).rest(), [question]);
     for arguments in [tail, &format!("{tail} --json"), &format!("{tail} --raw"), "roster", "roster --json"] {
-        let Some(screen) = cli.on_terminal(arguments) else { return };
+        let screen = cli.on_terminal(arguments);
         assert!(screen.contains(r"a\u202eb\u009bc\u001bd"), "{arguments}: {screen:?}");
         assert!(!screen.contains(['\u{202e}', '\u{9b}', '\u{1b}']), "{arguments}: {screen:?}");
     }
 }
 
 #[test]
+#[ignore = "needs script"]
 fn tail_shows_events_whose_attributes_violate_the_schema() {
     let relay = Relay::plain();
     let cases = [
@@ -148,7 +149,7 @@ fn tail_shows_events_whose_attributes_violate_the_schema() {
     }
     for transport in ["", "--ws"] {
         let arguments = format!("tail --from=all -n{} {transport}", cases.len());
-        let Some(screen) = Cli::of(&relay).on_terminal(&arguments) else { return };
+        let screen = Cli::of(&relay).on_terminal(&arguments);
         assert_eq!(screen.lines().count(), cases.len(), "{screen}");
         for (line, (.., shown)) in screen.lines().zip(cases) {
             assert!(line.contains(shown), "{shown:?} is not in {line:?}");
@@ -186,6 +187,7 @@ impl Demo {
 }
 
 #[test]
+#[ignore = "needs Python with jsonschema"]
 fn the_demo_agents_react_to_commands_and_match_the_schemas() {
     let mut demos = [
         ("respond --subject=ID --option=allow", ["tool.completed", "run.finished"]),
@@ -211,11 +213,10 @@ fn the_demo_agents_react_to_commands_and_match_the_schemas() {
 }
 
 #[test]
+#[ignore = "needs the reference relay and node"]
 fn tail_and_pub_work_with_the_reference_relay() {
-    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference/tests/fixtures/relay");
-    let Some(node) = tool::find(&["node"]).filter(|_| directory.join("node_modules/ws").is_dir()) else {
-        return skip("the reference relay", "run tests/reference/install");
-    };
+    let directory = require::reference_relay();
+    let node = require::program("node");
     let port = crate::support::port::free_port();
     let cli = Cli { url: format!("http://127.0.0.1:{port}"), token: "sesame".to_owned() };
     let mut server = cli.command(node);

@@ -4,7 +4,7 @@
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use crate::chromium::Chromium;
 use crate::devtools::Page;
@@ -28,14 +28,10 @@ struct Site {
 }
 
 impl Site {
-    /// Returns a site for each route, or only the direct one if nginx is missing.
+    /// Returns a site for each route.
     fn all() -> impl Iterator<Item = Self> {
-        let has_nginx = tool::find(&["nginx"]).is_some();
-        if !has_nginx {
-            tool::skip("nginx");
-        }
-        let routes = [Route::Direct, Route::Nginx("1.1"), Route::Nginx("1.0")];
-        routes.into_iter().filter(move |route| has_nginx || *route == Route::Direct).map(Self::start)
+        require::program("nginx");
+        [Route::Direct, Route::Nginx("1.1"), Route::Nginx("1.0")].into_iter().map(Self::start)
     }
 
     fn start(route: Route) -> Self {
@@ -126,10 +122,9 @@ fn script(name: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs nginx and curl"]
 fn curl_decodes_each_event_at_once() {
-    if tool::find(&["curl"]).is_none() {
-        return tool::skip("curl");
-    }
+    require::program("curl");
     for site in Site::all() {
         site.check_program(|site| {
             let pipeline = r#"set -o pipefail; curl -sSN --compressed "$0/stream?from=all" | sed -un 's/^data: //p'"#;
@@ -141,9 +136,7 @@ fn curl_decodes_each_event_at_once() {
 }
 
 fn check_node(client: &str) {
-    if tool::find(&["node"]).is_none() {
-        return tool::skip("node");
-    }
+    require::program("node");
     for site in Site::all() {
         site.check_program(|site| {
             let mut command = tool::command("node", &site.relay);
@@ -155,22 +148,19 @@ fn check_node(client: &str) {
 }
 
 #[test]
+#[ignore = "needs nginx and node"]
 fn node_fetch_decodes_each_event_at_once() {
     check_node("fetch");
 }
 
 #[test]
+#[ignore = "needs nginx and node"]
 fn node_websocket_decodes_each_event_at_once() {
     check_node("websocket");
 }
 
 fn check_python(client: &str) {
-    let python = std::env::var_os("AEP_PYTHON").filter(|value| !value.is_empty()).unwrap_or_else(|| "python3".into());
-    let imports =
-        Command::new(&python).args(["-c", "import httpx, requests, websockets"]).stderr(Stdio::null()).status();
-    if !imports.is_ok_and(|status| status.success()) {
-        return skip("httpx, requests and websockets", tool::INSTALL_PYTHON_PACKAGES);
-    }
+    let python = require::python(&["httpx", "requests", "websockets"]);
     for site in Site::all() {
         site.check_program(|site| {
             let mut command = tool::command(&python, &site.relay);
@@ -181,16 +171,19 @@ fn check_python(client: &str) {
 }
 
 #[test]
+#[ignore = "needs Python and nginx"]
 fn python_requests_decodes_each_event_at_once() {
     check_python("requests");
 }
 
 #[test]
+#[ignore = "needs Python and nginx"]
 fn python_httpx_decodes_each_event_at_once() {
     check_python("httpx");
 }
 
 #[test]
+#[ignore = "needs Python and nginx"]
 fn python_websockets_decodes_each_event_at_once() {
     check_python("websockets");
 }
@@ -218,8 +211,9 @@ const BROWSER_CLIENTS: &str = r#"
 "#;
 
 #[test]
+#[ignore = "needs Chromium and nginx"]
 fn chromium_decodes_each_event_at_once() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let mut page: Option<Page> = None;
     for site in Site::all() {
         let url = format!("{}/healthz", site.url);

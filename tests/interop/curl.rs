@@ -6,15 +6,6 @@ use std::process::Stdio;
 use crate::support::*;
 use crate::tool::{self, Program};
 
-#[track_caller]
-fn has_curl() -> bool {
-    let found = tool::find(&["curl"]).is_some() && tool::find(&["sh"]).is_some();
-    if !found {
-        tool::skip("curl");
-    }
-    found
-}
-
 /// Runs a line of shell; answers what it printed.
 #[track_caller]
 fn shell(relay: &Relay, line: &str, input: &[u8]) -> String {
@@ -38,10 +29,9 @@ fn shell(relay: &Relay, line: &str, input: &[u8]) -> String {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_stream_can_be_followed() {
-    if !has_curl() {
-        return;
-    }
+    require::program("curl");
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -65,10 +55,9 @@ fn a_stream_can_be_followed() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn uploads_of_all_kinds_are_answered() {
-    if !has_curl() {
-        return;
-    }
+    require::program("curl");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", 2_000_000);
     });
@@ -103,10 +92,9 @@ fn uploads_of_all_kinds_are_answered() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn one_connection_serves_many_requests() {
-    if !has_curl() {
-        return;
-    }
+    require::program("curl");
     let relay = Relay::plain();
     let paths = ["events", "nowhere", "healthz", "events"].map(|path| format!("-o /dev/null $R/{path} ")).concat();
     let line = format!("curl -q -s -w '%{{http_code}} %{{num_connects}}\\n' {paths}");

@@ -9,12 +9,12 @@ use crate::support::*;
 const OLD_NETWORK: &str = "192.0.2.1";
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn the_connection_of_an_agent_that_changed_networks_is_closed_after_it_reconnects() {
-    namespace::run("dead_links::change_networks");
+    namespace::run(change_networks);
 }
 
-#[test]
-#[ignore = "runs in a network namespace, because it adds and removes an address"]
+/// Runs in a network namespace, because it adds and removes an address.
 fn change_networks() {
     namespace::assert_isolated();
     let change_address =

@@ -136,15 +136,15 @@ fn check_nothing_is_held_back(start_proxy: fn(&Relay) -> DefaultProxy) {
 }
 
 #[test]
+#[ignore = "needs caddy"]
 fn caddy_inflates_everything_that_the_relay_has_written() {
-    if tool::has_conda_programs(&["caddy"]) {
-        check_nothing_is_held_back(DefaultProxy::caddy);
-    }
+    require::program("caddy");
+    check_nothing_is_held_back(DefaultProxy::caddy);
 }
 
 #[test]
+#[ignore = "needs traefik"]
 fn traefik_inflates_everything_that_the_relay_has_written() {
-    if tool::has_conda_programs(&["traefik"]) {
-        check_nothing_is_held_back(DefaultProxy::traefik);
-    }
+    require::program("traefik");
+    check_nothing_is_held_back(DefaultProxy::traefik);
 }

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tungstenite::{Message, WebSocket};
 
 use crate::chromium::Chromium;
-use crate::support::Relay;
 use crate::support::wait::wait_within;
+use crate::support::{Relay, require};
 
 /// A browser takes its time to start, and a page seconds to come back.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -211,16 +211,11 @@ impl Page {
         }
     }
 
-    /// Keeps pictures of the page in `target/ci/`: wide and narrow, light and dark; each is looked over by axe-core, if
-    /// `AEP_AXE` names its script.
+    /// Saves wide, narrow, light and dark screenshots of the page in `target/ci/`, and checks each layout with axe-core.
     #[track_caller]
     pub fn inspect(&mut self, name: &str) {
-        let axe = std::env::var_os("AEP_AXE").map(|path| fs::read_to_string(path).expect("AEP_AXE names a script"));
-        if let Some(axe) = &axe {
-            self.evaluate(&format!("{axe};0"));
-        } else {
-            crate::support::skip("axe-core", "npm install axe-core, and set AEP_AXE to its axe.min.js");
-        }
+        let axe = fs::read_to_string(require::variable("AEP_AXE", "axe-core")).expect("AEP_AXE names a script");
+        self.evaluate(&format!("{axe};0"));
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("ci");
         fs::create_dir_all(&folder).unwrap();
         // The widest comes last, and stays.
@@ -234,14 +229,13 @@ impl Page {
                 fs::write(folder.join(format!("{name}-{width}-{scheme}.png")), picture).unwrap();
                 let is_wide = self.evaluate("document.documentElement.scrollWidth > innerWidth");
                 assert_eq!(is_wide, false, "{name} is wider than {width} pixels");
-                if axe.is_some() {
-                    let found = self.evaluate(
-                        "axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations
+
+                let found = self.evaluate(
+                    "axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations
                            .filter(({ impact }) => impact === 'serious' || impact === 'critical')
                            .map(({ id, nodes }) => `${id}: ${nodes.map(({ target }) => target)}`))",
-                    );
-                    assert_eq!(found, json!([]), "{name}, {width} pixels, {scheme}");
-                }
+                );
+                assert_eq!(found, json!([]), "{name}, {width} pixels, {scheme}");
             }
         }
     }

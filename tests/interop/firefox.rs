@@ -28,12 +28,6 @@ pub struct Firefox {
 }
 
 impl Firefox {
-    /// Returns whether Firefox and geckodriver are installed, and skips the test if not.
-    #[track_caller]
-    pub fn is_installed() -> bool {
-        tool::has_conda_programs(&["firefox", "geckodriver"])
-    }
-
     pub fn open(relay: &Relay, url: &str) -> Self {
         let (address, home) = (free_address(), scratch_directory("firefox"));
         let mut command = tool::command("geckodriver", relay);
@@ -114,6 +108,6 @@ impl Drop for Firefox {
 
 /// Returns Firefox's executable. conda-forge puts only a launcher script on the path, which geckodriver refuses.
 fn binary() -> PathBuf {
-    let launcher = tool::find(&["firefox"]).unwrap();
+    let launcher = require::program("firefox");
     Some(launcher.with_file_name("FirefoxApp/firefox")).filter(|path| path.is_file()).unwrap_or(launcher)
 }

@@ -4,7 +4,6 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use crate::support::*;
-use crate::tool;
 
 /// Holds a thread until its input ends. `PTRACE_SEIZE` and `PTRACE_INTERRUPT` stop it alone, where a signal would stop
 /// the whole process.
@@ -34,8 +33,9 @@ fn thread_named(relay: &Relay, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn a_core_that_hangs_is_told_of_by_the_admin_listener() {
-    let Some(python) = tool::find(&["python3"]) else { return tool::skip("python3") };
+    let python = require::program("python3");
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test").env("AEP_CORES", 2);
     });

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::program::{expect_success, find_or_skip, signal};
+use crate::support::program::{expect_success, signal};
 use crate::support::wait::wait_within;
 use crate::support::*;
 use crate::{namespace, python};
@@ -43,7 +43,7 @@ impl Pod {
             Command::new(Relay::binary()).args(["generate", "kubernetes", "--output"]).arg(&root).args(arguments),
         );
         let validator = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/manifests.py");
-        let objects = expect_success(Command::new(python::interpreter().unwrap()).arg(validator).arg(file.trim()));
+        let objects = expect_success(Command::new(python::interpreter()).arg(validator).arg(file.trim()));
         let objects: Vec<Value> = serde_json::from_str(&objects).unwrap();
         let (service, template) = (&objects[0]["spec"], &objects[1]["spec"]["template"]);
         assert_eq!(service["selector"], template["metadata"]["labels"]);
@@ -146,19 +146,19 @@ impl Pod {
 }
 
 #[test]
+#[ignore = "needs Python, network namespaces and nats-server"]
 fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_without_loss() {
-    if python::interpreter().is_some() && find_or_skip("nats-server").is_some() {
-        namespace::run("kubernetes::run_pods");
-    }
+    python::interpreter();
+    require::program("nats-server");
+    namespace::run(run_pods);
 }
 
-#[test]
-#[ignore = "runs in a network namespace, because the manifests listen on fixed ports of all interfaces"]
+/// Runs in a network namespace, because the manifests listen on fixed ports of all interfaces.
 fn run_pods() {
     namespace::assert_isolated();
     Pod::generate(&[]).roll();
     let pod = Pod::generate(&["--cluster"]);
-    let mut nats = Command::new(find_or_skip("nats-server").unwrap());
+    let mut nats = Command::new(require::program("nats-server"));
     nats.args(["-js", "--addr", "127.0.0.1", "--store_dir", &pod.path("/nats")]).stderr(Stdio::null());
     let _nats = Process(nats.spawn().unwrap());
     wait_until("NATS listens", || TcpStream::connect("127.0.0.1:4222").is_ok());

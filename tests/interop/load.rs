@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::default_proxies::DefaultProxy;
 use crate::support::program::expect_success;
 use crate::support::*;
-use crate::{namespace, proxies, tool};
+use crate::{namespace, proxies};
 
 fn aep_load(arguments: &str, address: SocketAddr) -> (Option<i32>, Value) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
@@ -49,23 +49,23 @@ fn check(proxy: SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs nginx and HAProxy"]
 fn aep_load_runs_through_nginx_and_haproxy() {
-    if proxies::has_tools() {
-        let relay = relay();
-        // WebSocket pings need the generated timeouts.
-        let nginx = proxies::nginx(&relay, &[("timeout 5s", "timeout 120s")]);
-        let proxies = [nginx, proxies::haproxy(&relay, &[("tunnel 5s", "tunnel 120s")])];
-        check_all(proxies.each_ref().map(|proxy| proxy.address));
-    }
+    proxies::require_tools();
+    let relay = relay();
+    // WebSocket pings need the generated timeouts.
+    let nginx = proxies::nginx(&relay, &[("timeout 5s", "timeout 120s")]);
+    let proxies = [nginx, proxies::haproxy(&relay, &[("tunnel 5s", "tunnel 120s")])];
+    check_all(proxies.each_ref().map(|proxy| proxy.address));
 }
 
 #[test]
+#[ignore = "needs caddy and traefik"]
 fn aep_load_runs_through_caddy_and_traefik() {
-    if tool::has_conda_programs(&["caddy", "traefik"]) {
-        let relay = Relay::plain();
-        let proxies = [DefaultProxy::caddy(&relay), DefaultProxy::traefik(&relay)];
-        check_all(proxies.each_ref().map(DefaultProxy::address));
-    }
+    require::programs(&["caddy", "traefik"]);
+    let relay = Relay::plain();
+    let proxies = [DefaultProxy::caddy(&relay), DefaultProxy::traefik(&relay)];
+    check_all(proxies.each_ref().map(DefaultProxy::address));
 }
 
 fn check_all(proxies: [SocketAddr; 2]) {
@@ -77,14 +77,12 @@ fn check_all(proxies: [SocketAddr; 2]) {
 }
 
 #[test]
+#[ignore = "needs network namespaces and tc"]
 fn a_saturated_link_is_named_as_the_bottleneck() {
-    if program::find_or_skip("tc").is_some() {
-        namespace::run("load::saturated_link");
-    }
+    require::program("tc");
+    namespace::run(saturated_link);
 }
 
-#[test]
-#[ignore = "runs in a network namespace"]
 fn saturated_link() {
     namespace::assert_isolated();
     expect_success(Command::new("ip").args("link set lo mtu 1500".split(' ')));

@@ -1,7 +1,6 @@
 //! Third-party software against the running relay: the AEP Python SDK, SSE libraries, `curl`, Chromium, Firefox,
 //! `promtool`, nginx, HAProxy, Caddy, Traefik, and a clock that jumps.
 //!
-//! A test whose tool is missing is reported as skipped. With `AEP_INTEROP=require` it fails instead.
 //! The SDK is found through the interpreter in `AEP_PYTHON` (default `python3`).
 
 #![allow(clippy::unwrap_used, reason = "a broken expectation is how a test fails")]

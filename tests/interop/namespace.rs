@@ -7,28 +7,23 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::skip;
+use crate::support::{require, subprocess};
 
-/// Runs the ignored test `name` in a new network namespace.
-pub fn run(name: &str) {
-    let isolated = |flags: &str, script: &str| {
-        let mut command = Command::new("unshare");
-        command.args([flags, "sh", "-c", &format!("ip link set lo up && {script}")]);
-        command
+/// Runs `body` in a child process with a new network namespace. This must be the test's last statement.
+pub fn run(body: fn()) {
+    let wrapper = |flags: &'static str| ["unshare", flags, "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"];
+    let works = |flags: &&'static str| {
+        let output = Command::new("env").args(wrapper(flags)).arg("true").output();
+        output.is_ok_and(|output| output.status.success())
     };
-    let works = |flags: &&str| isolated(flags, "true").output().is_ok_and(|output| output.status.success());
     // Only root may create a network namespace without a user namespace.
-    let Some(flags) = ["-n", "-rn"].into_iter().find(works) else {
-        return skip("network namespaces", "install util-linux and iproute2, and run as root");
-    };
-    let mut test = isolated(flags, &format!(r#"exec "$0" --ignored --exact {name}"#));
-    let output = test.arg(std::env::current_exe().unwrap()).env("AEP_TEST_ISOLATED", "1").output().unwrap();
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
+    let flags = ["-n", "-rn"].into_iter().find(works);
+    let flags = require::present("network namespaces", "install util-linux and iproute2, and run as root", flags);
+    subprocess::run(&wrapper(flags), body);
 }
 
 pub fn assert_isolated() {
-    assert!(std::env::var_os("AEP_TEST_ISOLATED").is_some(), "an agent must not run outside a network namespace");
+    assert!(subprocess::is_child(), "an agent must not run outside a network namespace");
     assert_eq!(fs::read_to_string("/proc/net/route").unwrap().lines().skip(1).count(), 0, "there is a route out");
 }
 

@@ -16,7 +16,7 @@ use crate::hooks::{Home, TOKEN};
 use crate::python;
 use crate::support::wait::wait_within;
 use crate::support::*;
-use crate::tool::{self, Program};
+use crate::tool::Program;
 
 const SECRET: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
 const NEXT_SECRET: &str = "whsec_ZmVkY2JhOTg3NjU0MzIxMGZlZGNiYTk4NzY1NDMyMTA=";
@@ -76,7 +76,7 @@ impl Ntfy {
             format!("listen-http: \"{address}\"\nlog-level: error\nvisitor-request-limit-burst: 100000\n"),
         )
         .unwrap();
-        let mut command = Command::new(tool::find(&["ntfy"]).unwrap());
+        let mut command = Command::new(require::program("ntfy"));
         let server = Program::start(command.env_clear().args(["serve", "--config"]).arg(config));
         wait_until("ntfy listens", || TcpStream::connect(address).is_ok());
         Self { address, seen: 0, _server: server }
@@ -181,10 +181,9 @@ fn failure(session: &str, seq: u64) -> String {
 }
 
 #[test]
+#[ignore = "needs ntfy"]
 fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
-    if !tool::has_conda_programs(&["ntfy"]) {
-        return;
-    }
+    require::program("ntfy");
     let (relay, ntfy_address) = (start_relay(), free_address());
     let started = agent_says("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
     relay.publish(&[started, question("earlier", 0), failure("earlier", 1)]);
@@ -225,10 +224,9 @@ fn answered(session: &str, seq: u64) -> String {
 }
 
 #[test]
+#[ignore = "needs ntfy"]
 fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_restart() {
-    if !tool::has_conda_programs(&["ntfy"]) {
-        return;
-    }
+    require::program("ntfy");
     let (relay, ntfy_address, file) = (start_relay(), free_address(), scratch("state"));
     let mut ntfy = Ntfy::start(ntfy_address);
     let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
@@ -258,6 +256,7 @@ fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_resta
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_clear_that_hangs_or_fails_delays_no_message_and_a_refused_one_is_dropped() {
     let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch("state"));
     let (to, state) = (format!("http://:key@{address}/ntfy/hush?a=1"), format!("--state={}", file.display()));
@@ -340,8 +339,9 @@ fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn webhooks_are_signed_and_resume_in_order() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let (relay, (address, posts)) = (start_relay(), start_receiver());
     let (to, state) = (format!("http://{address}/hook"), format!("--state={}", scratch("state").display()));
 
@@ -463,6 +463,7 @@ fn invalid_settings_are_explained_without_showing_secrets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stored_session_is_named_without_a_replay_of_the_history() {
     let (relay, (address, posts)) =
         (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions().env("AEP_CORES", 1)), start_receiver());

@@ -1,7 +1,6 @@
 //! Checks `/openapi.json` against the running relay with Python's tools. The scripts are in `openapi/`.
 
 use std::path::Path;
-use std::process::Command;
 
 use crate::support::*;
 use crate::tool;
@@ -19,14 +18,10 @@ fn start_relay() -> Relay {
     })
 }
 
-/// Runs a script against a new relay, or skips the test if Python lacks one of the `modules`.
+/// Runs a script against a new relay. The script imports these `modules`.
 #[track_caller]
-fn run_script(name: &str, modules: &str) {
-    let python = std::env::var_os("AEP_PYTHON").unwrap_or_else(|| "python3".into());
-    let import = Command::new(&python).args(["-c", &format!("import {modules}")]).output();
-    if !import.is_ok_and(|output| output.status.success()) {
-        return crate::support::skip(&format!("Python's {modules}"), tool::INSTALL_PYTHON_PACKAGES);
-    }
+fn run_script(name: &str, modules: &[&str]) {
+    let python = require::python(modules);
     let relay = start_relay();
     let mut command = tool::command(python, &relay);
     command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/openapi").join(name));
@@ -40,16 +35,19 @@ fn run_script(name: &str, modules: &str) {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn descriptions_are_valid_openapi() {
-    run_script("validate.py", "openapi_spec_validator, requests");
+    run_script("validate.py", &["openapi_spec_validator", "requests"]);
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn responses_to_generated_requests_match_the_descriptions() {
-    run_script("generated_requests.py", "schemathesis");
+    run_script("generated_requests.py", &["schemathesis"]);
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn frames_of_every_type_match_their_schemas() {
-    run_script("frames.py", "jsonschema, requests, websockets");
+    run_script("frames.py", &["jsonschema", "requests", "websockets"]);
 }

@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::support::*;
-use crate::tool;
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_has_nothing_to_say_about_the_metrics() {
-    let Some(promtool) = tool::find(&["promtool"]) else { return tool::skip("promtool") };
+    let promtool = require::program("promtool");
     let relay = Relay::plain();
     relay.publish(&[event("s", 1).build()]);
     let mut check = Command::new(promtool);
@@ -24,8 +24,9 @@ fn promtool_has_nothing_to_say_about_the_metrics() {
 
 /// As Grafana would ask, with its variables filled in.
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_understands_every_expression_of_the_dashboard() {
-    let Some(promtool) = tool::find(&["promtool"]) else { return tool::skip("promtool") };
+    let promtool = require::program("promtool");
     let dashboard: Value = serde_json::from_str(include_str!("../../src/kit/grafana.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.flat_map(|panel| panel["targets"].as_array().into_iter().flatten());

@@ -189,10 +189,9 @@ fn check(mut relay: Relay, proxy: &Proxy) {
     assert!([TOKEN, "access_token", page_key].iter().all(|secret| !log.contains(secret)), "{log}");
 }
 
-/// Returns whether both proxies and the programs that test them are installed.
-pub fn has_tools() -> bool {
-    let missing = ["nginx", "haproxy", "openssl", "curl"].into_iter().find(|name| tool::find(&[name]).is_none());
-    missing.inspect(|name| tool::skip(name)).is_none()
+/// Checks that both proxies and the programs that test them are installed.
+pub fn require_tools() {
+    require::programs(&["nginx", "haproxy", "openssl", "curl"]);
 }
 
 pub fn nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
@@ -246,37 +245,37 @@ fn caddy(relay: &Relay) -> Proxy {
 }
 
 #[test]
+#[ignore = "needs nginx, HAProxy, caddy, openssl and curl"]
 fn caddy_lets_everything_through_but_metrics_and_logs_no_token() {
-    if has_tools() && tool::has_conda_programs(&["caddy"]) {
-        let relay = relay();
-        let proxy = caddy(&relay);
-        check(relay, &proxy);
-    }
+    require_tools();
+    require::program("caddy");
+    let relay = relay();
+    let proxy = caddy(&relay);
+    check(relay, &proxy);
 }
 
 #[test]
+#[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn nginx_lets_everything_through_but_metrics_and_logs_no_token() {
-    if has_tools() {
-        let relay = relay();
-        let proxy = nginx(&relay, &[]);
-        check(relay, &proxy);
-    }
+    require_tools();
+    let relay = relay();
+    let proxy = nginx(&relay, &[]);
+    check(relay, &proxy);
 }
 
 #[test]
+#[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn haproxy_lets_everything_through_but_metrics_and_logs_no_token() {
-    if has_tools() {
-        let relay = relay();
-        let proxy = haproxy(&relay, &[]);
-        check(relay, &proxy);
-    }
+    require_tools();
+    let relay = relay();
+    let proxy = haproxy(&relay, &[]);
+    check(relay, &proxy);
 }
 
 #[test]
+#[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn a_refused_http2_upload_does_not_affect_the_next_client() {
-    if !has_tools() {
-        return;
-    }
+    require_tools();
     let relay = Relay::start(|options| {
         options.token(TOKEN).env("AEP_MAX_BODY", "1MiB");
     });
@@ -302,10 +301,10 @@ fn uuid(number: u32) -> String {
 }
 
 #[test]
+#[ignore = "needs nginx, HAProxy, caddy, openssl and curl"]
 fn all_500_sessions_can_be_resumed_through_each_proxy() {
-    if !has_tools() || !tool::has_conda_programs(&["caddy"]) {
-        return;
-    }
+    require_tools();
+    require::program("caddy");
     let relay = Relay::plain();
     let events: Vec<String> = (0..500).map(|number| event(&uuid(number), 10_001).build()).collect();
     relay.publish(&events);

@@ -1,7 +1,7 @@
 //! The AEP Python SDK: emitter, consumers, resume after a kill on either side, replay of everything, control.
 
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -9,21 +9,10 @@ use crate::support::proxy::Proxy;
 use crate::support::*;
 use crate::tool::{self, Program};
 
-/// The interpreter that has the SDK.
+/// Returns the interpreter that has the SDK.
 #[track_caller]
-pub fn interpreter() -> Option<PathBuf> {
-    let named = std::env::var_os("AEP_PYTHON").filter(|value| !value.is_empty()).map(PathBuf::from);
-    let interpreter = named.or_else(|| tool::find(&["python3"]));
-    let has_sdk = |interpreter: &PathBuf| {
-        let mut check = Command::new(interpreter);
-        check.args(["-c", "import aep_sdk"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        check.status().is_ok_and(|status| status.success())
-    };
-    let found = interpreter.filter(has_sdk);
-    if found.is_none() {
-        crate::support::skip("the Python SDK", tool::INSTALL_PYTHON_PACKAGES);
-    }
-    found
+pub fn interpreter() -> PathBuf {
+    require::python(&["aep_sdk"])
 }
 
 /// One of the scripts beside this file.
@@ -68,8 +57,9 @@ fn wait_for_subscribers(relay: &Relay, count: u64) {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn the_emitter_publishes_what_it_built() {
-    let Some(python) = interpreter() else { return };
+    let python = interpreter();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -83,8 +73,9 @@ fn the_emitter_publishes_what_it_built() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn both_consumers_receive_what_matches_and_drop_what_comes_twice() {
-    let Some(python) = interpreter() else { return };
+    let python = interpreter();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -112,8 +103,9 @@ fn both_consumers_receive_what_matches_and_drop_what_comes_twice() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_consumer_that_was_killed_resumes_from_its_positions() {
-    let Some(python) = interpreter() else { return };
+    let python = interpreter();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_BUFFER", 10);
     });
@@ -161,8 +153,9 @@ fn a_consumer_that_was_killed_resumes_from_its_positions() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_consumer_outlives_the_relay() {
-    let Some(python) = interpreter() else { return };
+    let python = interpreter();
     for flavour in ["blocking", "asyncio"] {
         let mut relay = Relay::plain();
         let port = relay.address().port();
@@ -186,8 +179,9 @@ fn a_consumer_outlives_the_relay() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn everything_held_can_be_asked_for_without_naming_it() {
-    let Some(python) = interpreter() else { return };
+    let python = interpreter();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -231,8 +225,9 @@ fn everything_held_can_be_asked_for_without_naming_it() {
 
 /// The SDK resumes only the sessions that it saw last, so those must be the ones that were active last.
 #[test]
+#[ignore = "needs Python"]
 fn a_consumer_of_thousands_of_sessions_gets_the_questions_that_it_missed_while_disconnected() {
-    let Some(python) = interpreter() else { return };
+    let python = interpreter();
     let relay = Relay::start(|options| _ = options.with_old_sessions().env("AEP_CORES", 4));
     let (wire, active) =
         (Proxy::narrow(relay.address()), old_sessions::COUNT - old_sessions::BATCH..old_sessions::COUNT);
@@ -249,8 +244,9 @@ fn a_consumer_of_thousands_of_sessions_gets_the_questions_that_it_missed_while_d
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn control_clients_and_targets_find_each_other() {
-    let Some(python) = interpreter() else { return };
+    let python = interpreter();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_CORES", 4);
     });
@@ -267,8 +263,9 @@ fn control_clients_and_targets_find_each_other() {
 
 /// Takes 90 seconds, which is the relay's fixed idle timeout.
 #[test]
+#[ignore = "needs Python"]
 fn a_send_only_websocket_keeps_its_events_after_the_idle_timeout() {
-    let Some(interpreter) = interpreter() else { return };
+    let interpreter = interpreter();
     let relay = Relay::plain();
     let events = numbered("idle", 0..4);
     Program::start(script(&interpreter, &relay, "idle.py").env("EVENTS", format!("[{}]", events.join(",")))).rest();

@@ -1,26 +1,23 @@
 //! Compatibility with the reference relay. `tests/reference/install` downloads it, with the SDK's own test suites.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use crate::python::interpreter;
-use crate::support::Relay;
 use crate::support::program::expect_success;
+use crate::support::{Relay, require};
 use crate::tool;
 
-/// Returns the Python interpreter, if the reference relay is installed.
-fn installed() -> Option<PathBuf> {
-    let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference");
-    if !sdk.join("tests/fixtures/relay/node_modules/ws").is_dir() {
-        crate::support::skip("the reference relay", "run tests/reference/install");
-        return None;
-    }
+/// Checks that the reference relay is installed, and returns the Python interpreter.
+fn installed() -> PathBuf {
+    require::reference_relay();
     interpreter()
 }
 
 #[test]
+#[ignore = "needs Python and the reference relay"]
 fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
-    let Some(python) = installed() else { return };
+    let python = installed();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -30,9 +27,10 @@ fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
 }
 
 #[test]
+#[ignore = "needs Python and the reference relay"]
 #[cfg(feature = "client")]
 fn every_difference_from_the_reference_relay_is_documented() {
-    let Some(python) = installed() else { return };
+    let python = installed();
     let suite = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/differential.py");
     expect_success(Command::new(python).args(["-B", suite, env!("CARGO_BIN_EXE_aep-relay")]));
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::hooks::TOKEN;
-use crate::support::program::{expect_success, find_or_skip};
+use crate::support::program::expect_success;
 use crate::support::proxy::Proxy;
 use crate::support::wait::wait_within;
 use crate::support::*;
@@ -75,6 +75,7 @@ fn tail(flags: &[&str], relay: &Relay, address: SocketAddr) -> ClientProcess {
 
 /// The cases run at once, because each waits for a timeout.
 #[test]
+#[ignore = "needs python3"]
 fn clients_leave_a_silent_link_and_keep_a_slow_or_idle_one() {
     let (relay, wire) = relay_with_wire();
     let idle = [tail(&[], &relay, wire.address), tail(&["--ws"], &relay, wire.address)];
@@ -136,7 +137,7 @@ fn send_fails_before_its_wait_is_over() {
 }
 
 fn the_worker_resumes_after_silence() {
-    let Some(python) = find_or_skip("python3") else { return };
+    let python = require::program("python3");
     let (relay, wire) = relay_with_wire();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/worker.py");
     let worker = ClientProcess::start(tool::command(python, &relay).arg(script), wire.address);
@@ -159,12 +160,12 @@ fn the_worker_resumes_after_silence() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn commands_notice_that_their_network_has_gone() {
-    namespace::run("slow_links::lose_the_network");
+    namespace::run(lose_the_network);
 }
 
-#[test]
-#[ignore = "runs in a network namespace, because it takes the network down"]
+/// Runs in a network namespace, because it takes the network down.
 fn lose_the_network() {
     namespace::assert_isolated();
     let (relay, wire) = relay_with_wire();

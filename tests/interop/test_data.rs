@@ -1,13 +1,13 @@
-//! `.ci/fetch-test-data` against a local Git repository, and how tests treat the data that it cannot fetch.
+//! `.ci/fetch-test-data` against a local Git repository, and how tests treat missing data and programs.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::program::{expect_success, find_or_skip};
-use crate::support::{scratch_directory, shared_file};
+use crate::support::program::expect_success;
+use crate::support::{require, scratch_directory, subprocess};
 
 /// Each copied file's path in its repository, and in the fetched directory.
 const FILES: &[(&str, &str)] = &[
@@ -29,12 +29,12 @@ const FILES: &[(&str, &str)] = &[
 struct Workspace(PathBuf);
 
 impl Workspace {
-    fn new() -> Option<Self> {
-        find_or_skip("git").and(find_or_skip("jq"))?;
+    fn new() -> Self {
+        require::programs(&["git", "jq"]);
         let workspace = Self(scratch_directory("test data"));
         fs::create_dir(workspace.0.join("origin")).unwrap();
         workspace.git(&["init"]);
-        Some(workspace)
+        workspace
     }
 
     fn git(&self, arguments: &[&str]) -> String {
@@ -87,8 +87,9 @@ impl Drop for Workspace {
 }
 
 #[test]
+#[ignore = "needs git and jq"]
 fn the_pinned_commits_are_fetched_only_when_the_pins_change() {
-    let Some(workspace) = Workspace::new() else { return };
+    let workspace = Workspace::new();
     let [first, second, _] = [1, 2, 3].map(|version| workspace.commit(version));
     workspace.fetch(&first, &format!("{second}^")).unwrap();
     workspace.assert_version(1);
@@ -99,8 +100,9 @@ fn the_pinned_commits_are_fetched_only_when_the_pins_change() {
 }
 
 #[test]
+#[ignore = "needs git and jq"]
 fn capture_levels_are_derived_from_the_schemas() {
-    let Some(workspace) = Workspace::new() else { return };
+    let workspace = Workspace::new();
     let level = |level| json!({"x-aep-capture": level});
     let properties = json!({
         "name": level("metadata"),
@@ -115,8 +117,9 @@ fn capture_levels_are_derived_from_the_schemas() {
 }
 
 #[test]
+#[ignore = "needs git and jq"]
 fn a_failed_fetch_keeps_the_previous_data() {
-    let Some(workspace) = Workspace::new() else { return };
+    let workspace = Workspace::new();
     let [first, second] = [1, 2].map(|version| workspace.commit(version));
     workspace.fetch(&first, &first).unwrap();
     assert!(workspace.fetch(&second, &"1".repeat(40)).unwrap_err().contains("cannot fetch 1111"));
@@ -127,8 +130,9 @@ fn a_failed_fetch_keeps_the_previous_data() {
 }
 
 #[test]
+#[ignore = "needs git and jq"]
 fn a_directory_that_the_script_did_not_create_is_not_replaced() {
-    let Some(workspace) = Workspace::new() else { return };
+    let workspace = Workspace::new();
     let commit = workspace.commit(1);
     workspace.write("data/notes.json", &json!("kept"));
     assert!(workspace.fetch(&commit, &commit).unwrap_err().contains("was not created by this script"));
@@ -136,25 +140,11 @@ fn a_directory_that_the_script_did_not_create_is_not_replaced() {
 }
 
 #[test]
-#[ignore = "a subprocess of the next test"]
-fn read_missing_file() {
-    assert_eq!(shared_file(&std::env::var("TEST_FILE").unwrap()), None);
+fn missing_data_fails_the_test() {
+    subprocess::expect_failure("absent.json does not exist", || _ = require::data("agent-hooks/absent.json"));
 }
 
 #[test]
-fn ci_skips_only_unpublished_files_and_only_without_the_full_data() {
-    let Some(workspace) = Workspace::new() else { return };
-    let commit = workspace.commit(1);
-    workspace.fetch(&commit, &commit).unwrap();
-    let is_skipped = |directory: &Path, file: &str| {
-        let mut test = Command::new(std::env::current_exe().unwrap());
-        test.args(["--ignored", "--exact", "test_data::read_missing_file"]).env("AEP_INTEROP", "require");
-        let output = test.env("AEP_TEST_SHARED", directory).env("TEST_FILE", file).output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("SKIPPED"), output.status.success());
-        output.status.success()
-    };
-    for (directory, expected) in [("data", true), ("absent", true), ("origin", false)] {
-        assert_eq!(is_skipped(&workspace.0.join(directory), "traces/metadata.jsonl"), expected, "{directory}");
-        assert!(!is_skipped(&workspace.0.join(directory), "agent-hooks/other.json"), "{directory}");
-    }
+fn a_missing_program_fails_the_test() {
+    subprocess::expect_failure("this test needs absent-program", || _ = require::program("absent-program"));
 }

@@ -8,22 +8,20 @@ use crate::python::interpreter;
 use crate::support::*;
 use crate::tool::{self, Program};
 
-/// Starts a relay and returns it with its URL; `None` if the test is skipped.
-fn start() -> Option<(Relay, String)> {
-    if Certificate::unavailable() {
-        return None;
-    }
+/// Starts a relay and returns it with its URL.
+fn start() -> (Relay, String) {
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared());
     });
     let url = format!("https://{}", relay.address());
-    Some((relay, url))
+    (relay, url)
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn curl_publishes_and_replays_with_both_versions() {
-    let Some(curl) = tool::find(&["curl"]) else { return tool::skip("curl") };
-    let Some((relay, url)) = start() else { return };
+    let curl = require::program("curl");
+    let (relay, url) = start();
     for (seq, options) in (1..).zip([["--tls-max", "1.2"], ["--tlsv1.3", "--http2"], ["--tlsv1.3", "--http1.0"]]) {
         let run = |path: &str, arguments: &[&str]| {
             let mut command = tool::command(&curl, &relay);
@@ -37,8 +35,10 @@ fn curl_publishes_and_replays_with_both_versions() {
 }
 
 #[test]
+#[ignore = "needs Python and openssl"]
 fn the_python_sdk_emits_and_consumes() {
-    let (Some(python), Some((relay, url))) = (interpreter(), start()) else { return };
+    let python = interpreter();
+    let (relay, url) = start();
     let script = |name: &str| -> Command {
         let mut command = tool::command(&python, &relay);
         command.arg("-B").arg(format!("{}/tests/interop/{name}", env!("CARGO_MANIFEST_DIR")));
@@ -55,8 +55,10 @@ fn the_python_sdk_emits_and_consumes() {
 }
 
 #[test]
+#[ignore = "needs Chromium and openssl"]
 fn chromium_receives_over_https_and_wss() {
-    let (Some(chromium), Some((relay, url))) = (Chromium::find(), start()) else { return };
+    let chromium = Chromium::find();
+    let (relay, url) = start();
     let mut page = Page::open(&chromium, &relay, &format!("{url}/healthz"));
     page.wait("the page has loaded", "location.protocol === 'https:' && document.readyState === 'complete'");
     page.evaluate(

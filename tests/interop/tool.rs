@@ -1,4 +1,4 @@
-//! Programs of the machine: finding them, and running them with a deadline.
+//! Runs third-party programs with a timeout.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -7,21 +7,10 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-#[allow(unused_imports, reason = "not every suite that includes this file uses both")]
-pub use crate::support::program::{find, skip};
 use crate::support::{Relay, wait_until};
 
 /// How long a program may be silent when a line is expected: interpreters and browsers start slowly on a busy machine.
 const LINE_DEADLINE: Duration = Duration::from_secs(60);
-
-/// Returns whether these programs from conda-forge are on the search path, and skips the current test if not.
-#[track_caller]
-#[allow(dead_code, reason = "not every suite that includes this file uses such programs")]
-pub fn has_conda_programs(names: &[&str]) -> bool {
-    let Some(missing) = names.iter().find(|name| find(&[name]).is_none()) else { return true };
-    crate::support::skip(missing, &format!("install {missing}, for example from conda-forge"));
-    false
-}
 
 /// Returns the only code block in `language` on a page of the manual.
 #[track_caller]
@@ -33,11 +22,6 @@ pub fn manual_block(page: &str, language: &str) -> String {
     assert_eq!(blocks.len(), 1, "{page} has one {language} block");
     blocks[0].to_owned()
 }
-
-/// The remedy for a missing Python package.
-#[allow(dead_code, reason = "not every suite that includes this file uses Python")]
-pub const INSTALL_PYTHON_PACKAGES: &str =
-    "pip install --pre agenteventprotocol-sdk -r .ci/requirements.txt, and set AEP_PYTHON to that Python";
 
 /// A command that knows where the relay is, and nothing of proxies.
 pub fn command(program: impl AsRef<std::ffi::OsStr>, relay: &Relay) -> Command {

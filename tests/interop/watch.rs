@@ -91,8 +91,9 @@ fn obey(agent: &mut Ws, run: &Run, seq: u64) -> Value {
 }
 
 #[test]
+#[ignore = "needs Chromium and curl"]
 fn a_person_watches_from_the_first_event_to_a_command() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let mut relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -111,13 +112,9 @@ fn a_person_watches_from_the_first_event_to_a_command() {
     page.inspect("watch-empty");
     let run = Run::begin(&mut page);
     let line = page.evaluate("document.querySelector('#hello').textContent");
-    if tool::find(&["curl"]).is_some() {
-        let output =
-            tool::command("sh", &relay).args(["-c", line.as_str().unwrap()]).env("AEP_TOKEN", "sesame").output();
-        assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), r#"{"accepted":1}"#, "{line}");
-    } else {
-        relay.publish(&[run.event("run.started", 1, "{}").build()]);
-    }
+    require::program("curl");
+    let output = tool::command("sh", &relay).args(["-c", line.as_str().unwrap()]).env("AEP_TOKEN", "sesame").output();
+    assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), r#"{"accepted":1}"#, "{line}");
     page.wait_for("#log .type", "run.started");
     page.wait_for("#sessions .name", "s1");
 
@@ -211,8 +208,9 @@ fn a_person_watches_from_the_first_event_to_a_command() {
 
 /// `OPEN_PAGES=100` opens so many; usually they are 20.
 #[test]
+#[ignore = "needs Chromium"]
 fn pages_that_are_open_cost_nobody_an_event() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let pages = std::env::var("OPEN_PAGES").map_or(20, |pages| pages.parse().expect("a number of pages"));
     let relay = Relay::plain();
     let port = relay.address().port();

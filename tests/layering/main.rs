@@ -23,7 +23,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("limits", &[]),
     ("wire", &["base", "limits"]),
     ("ops", &["wire::json", "base", "limits"]),
-    ("engine", &["wire", "base", "limits", "ops::metrics", "ops::platform", "ops::proxies"]),
+    ("engine", &["wire", "base", "limits", "ops::metrics", "ops::platform", "ops::proxies", "ops::test_timeouts"]),
     (
         "store",
         &[
@@ -187,6 +187,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/config.rs",
             "ops/machine.rs",
             "ops/platform.rs",
+            "ops/test_timeouts.rs",
         ],
     ),
     (

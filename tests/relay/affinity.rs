@@ -86,10 +86,8 @@ fn every_kind_of_client_moves_once_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn clients_move_with_tls() {
-    if Certificate::unavailable() {
-        return;
-    }
     expect_clients_to_gather(&start(|options| _ = options.tls(Certificate::shared())));
 }
 

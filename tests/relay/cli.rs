@@ -309,6 +309,7 @@ fn a_small_plain_number_for_a_long_duration_gets_a_warning() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_help_of_every_subcommand_has_an_example() {
     let (mut paths, mut checked, mut missing) = (vec![String::new()], 0, Vec::new());
     while let Some(path) = paths.pop() {

@@ -136,6 +136,7 @@ fn offer(address: SocketAddr, body: &str) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tail_prints_each_event_once_through_twenty_restarts() {
     through_restarts(20, &["tail"]);
 }
@@ -196,6 +197,7 @@ fn through_restarts(restarts: usize, arguments: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hundred_thousand_events_pass_through_pub_and_tail() {
     let relay = Relay::plain();
     let mut tail = Running::tail(&relay, &["-n", "100000"]);

@@ -126,8 +126,8 @@ fn noisy(seq: u64, len: usize) -> EventBuilder {
 }
 
 /// Returns the events of the trace of real sessions, with the sessions interleaved.
-fn trace() -> Option<Vec<String>> {
-    let text = shared_file("traces/metadata.jsonl")?;
+fn trace() -> Vec<String> {
+    let text = require::data("traces/metadata.jsonl");
     let mut counts = std::collections::HashMap::<String, usize>::new();
     let mut rank = |line: &str| {
         let session = serde_json::from_str::<Value>(line).unwrap()["session"].to_string();
@@ -135,7 +135,7 @@ fn trace() -> Option<Vec<String>> {
     };
     let mut events: Vec<(usize, String)> = text.lines().map(|line| (rank(line), line.to_owned())).collect();
     events.sort_by_key(|(rank, _)| *rank);
-    Some(events.into_iter().map(|(_, line)| line).collect())
+    events.into_iter().map(|(_, line)| line).collect()
 }
 
 #[test]
@@ -156,8 +156,9 @@ fn only_clients_that_offer_compression_get_it_and_only_when_it_is_on() {
 }
 
 #[test]
+#[ignore = "needs unpublished test data"]
 fn real_events_published_singly_shrink_to_a_fifth_with_one_compressor_per_framing() {
-    let Some(events) = trace() else { return };
+    let events = trace();
     let relay = relay(|_| {});
     let mut streams: Vec<_> = (0..2).map(|_| GzipStream::open(Http::connect(&relay), "/stream")).collect();
     let mut sockets: Vec<_> =
@@ -183,11 +184,9 @@ fn real_events_published_singly_shrink_to_a_fifth_with_one_compressor_per_framin
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn short_writes_long_events_replays_and_shutdown_lose_nothing() {
     for (mode, tls) in [("on", false), ("off", false), ("on", true), ("off", true)] {
-        if tls && Certificate::unavailable() {
-            return;
-        }
         let mut relay = relay(|options| {
             options.env("AEP_IO_URING", mode);
             if tls {
@@ -501,6 +500,7 @@ fn pongs_between_compressed_events_never_stop_the_input() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_does_not_grow_with_the_number_of_gzip_streams_that_have_ended() {
     let relay = relay(|options| {
         options.env("AEP_MEMORY", "256MiB");

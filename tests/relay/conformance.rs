@@ -1,4 +1,4 @@
-//! The public conformance data of the protocol, if `AEP_TEST_DATA` names its directory.
+//! The public conformance data of the protocol.
 //!
 //! Golden events pass byte for byte over every binding; envelopes that break a rule are refused and payloads, which
 //! the relay never interprets, are not; filters match as listed; lowered events come out as listed.
@@ -6,15 +6,10 @@
 use crate::support::*;
 use serde_json::{Value, json};
 
-/// The text of one data file; nothing, with a note, when the directory is not named.
+/// Reads a file of the conformance data.
 #[track_caller]
-fn data(name: &str) -> Option<String> {
-    let Some(directory) = data_directory() else {
-        skip("the AEP conformance data", "set AEP_TEST_DATA; see docs/contributing/development.md");
-        return None;
-    };
-    let path = directory.join(name);
-    Some(std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display())))
+fn data(name: &str) -> String {
+    require::data(&format!("aep/{name}"))
 }
 
 fn cases(file: &Value, list: &str) -> Vec<Value> {
@@ -46,8 +41,9 @@ fn sorted(mut lines: Vec<String>) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn golden_events_pass_byte_for_byte() {
-    let Some(golden) = data("golden.jsonl") else { return };
+    let golden = data("golden.jsonl");
     let lines: Vec<&str> = golden.lines().filter(|line| !line.is_empty()).collect();
     assert!(lines.len() > 50);
     for by_post in [true, false] {
@@ -78,8 +74,9 @@ fn golden_events_pass_byte_for_byte() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn golden_events_pass_as_one_batch() {
-    let Some(golden) = data("golden.jsonl") else { return };
+    let golden = data("golden.jsonl");
     let relay = Relay::strict();
     let lines: Vec<&str> = golden.lines().filter(|line| !line.is_empty() && !is_command(line)).collect();
     relay.publish(&lines);
@@ -87,8 +84,9 @@ fn golden_events_pass_as_one_batch() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn envelopes_that_break_a_rule_are_refused_and_payloads_are_not_read() {
-    let Some(text) = data("invalid.json") else { return };
+    let text = data("invalid.json");
     let relay = Relay::strict();
     let mut socket = Ws::hello(&relay, "both", "conformance");
     for case in cases(&serde_json::from_str(&text).unwrap(), "cases") {
@@ -125,8 +123,9 @@ fn completed(event: &Value) -> String {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn filters_match_as_listed() {
-    let Some(text) = data("attr-match.json") else { return };
+    let text = data("attr-match.json");
     let file: Value = serde_json::from_str(&text).unwrap();
     for case in cases(&file, "match") {
         let relay = Relay::strict();
@@ -153,8 +152,9 @@ fn filters_match_as_listed() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn events_are_lowered_as_listed() {
-    let Some(text) = data("downlevel.json") else { return };
+    let text = data("downlevel.json");
     for case in cases(&serde_json::from_str(&text).unwrap(), "cases") {
         let relay = guarded();
         let event = case["event"].to_string();
@@ -194,8 +194,9 @@ fn nested(path: &str, leaf: Option<&str>) -> String {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn every_annotated_field_goes_under_a_metadata_ceiling() {
-    let Some(text) = data("capture-levels.json") else { return };
+    let text = data("capture-levels.json");
     let file: Value = serde_json::from_str(&text).unwrap();
     let relay = guarded();
     let mut party = party(&relay);

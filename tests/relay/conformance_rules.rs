@@ -1,24 +1,15 @@
 //! The public conformance data on filters and capture ceilings, against the rules themselves (contract §5, §8).
-//!
-//! `AEP_TEST_DATA` names a directory holding `capture-levels.json`, `downlevel.json` and `attr-match.json`. Without it
-//! the tests say so and pass: the data is public but not ours to copy.
-
-use std::path::PathBuf;
 
 use aep_relay::relay::capture::{Below, Lowered, fields, lower, registered_types};
 use aep_relay::relay::event::{Capture, Event, Fingerprinter, Parser};
 use aep_relay::relay::filter::{Filter, FilterFault};
 use serde_json::{Map, Value, json};
 
-/// A file of the data, if the data is there.
-fn data(name: &str) -> Option<Value> {
-    let Some(directory) = std::env::var_os("AEP_TEST_DATA") else {
-        crate::support::skip("the AEP conformance data", "set AEP_TEST_DATA; see docs/contributing/development.md");
-        return None;
-    };
-    let path = PathBuf::from(directory).join(name);
-    let text = std::fs::read_to_string(&path).unwrap_or_else(|fault| panic!("{}: {fault}", path.display()));
-    Some(serde_json::from_str(&text).unwrap())
+use crate::support::require;
+
+/// Parses a file of the conformance data.
+fn data(name: &str) -> Value {
+    serde_json::from_str(&require::data(&format!("aep/{name}"))).unwrap()
 }
 
 fn with_event<R>(event: &Value, look: impl FnOnce(Event<'_>) -> R) -> R {
@@ -50,8 +41,9 @@ fn completed(event: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn the_table_of_annotations_is_the_public_one() {
-    let Some(file) = data("capture-levels.json") else { return };
+    let file = data("capture-levels.json");
     let public = file["types"].as_object().unwrap();
     assert!(public.len() >= 44, "{} types", public.len());
     let ours: Map<String, Value> = registered_types()
@@ -66,8 +58,9 @@ fn the_table_of_annotations_is_the_public_one() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn down_levelling_follows_the_public_cases() {
-    let Some(file) = data("downlevel.json") else { return };
+    let file = data("downlevel.json");
     let cases = file["cases"].as_array().unwrap();
     assert!(cases.len() >= 18, "{} cases", cases.len());
     for case in cases {
@@ -90,8 +83,9 @@ fn down_levelling_follows_the_public_cases() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn matching_follows_the_public_cases() {
-    let Some(file) = data("attr-match.json") else { return };
+    let file = data("attr-match.json");
     let cases = file["match"].as_array().unwrap();
     assert!(cases.len() >= 14, "{} cases", cases.len());
     for case in cases {
@@ -103,8 +97,9 @@ fn matching_follows_the_public_cases() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn invalid_filters_of_the_public_cases_are_refused() {
-    let Some(file) = data("attr-match.json") else { return };
+    let file = data("attr-match.json");
     let cases = file["invalid"].as_array().unwrap();
     assert!(cases.len() >= 10, "{} cases", cases.len());
     for case in cases {

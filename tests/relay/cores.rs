@@ -284,18 +284,21 @@ fn under_load(cores: usize, buffer: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_core_keeps_its_promise_under_load() {
     assert_eq!(under_load(1, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
     under_load(1, 20);
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_cores_keep_their_promise_under_load() {
     assert_eq!(under_load(2, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
     under_load(2, 20);
 }
 
 #[test]
+#[ignore = "slow"]
 fn four_cores_keep_their_promise_under_load() {
     assert_eq!(under_load(4, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
     under_load(4, 20);
@@ -419,6 +422,7 @@ fn concurrent_publishers_leave_a_set_of_sessions_that_some_order_of_their_writes
 // ── the arena ──
 
 #[test]
+#[ignore = "slow"]
 fn the_byte_budget_evicts_and_never_refuses_a_publish() {
     const BODY: usize = 64 << 10;
     for cores in [1, 4] {

@@ -4,7 +4,6 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
-use std::process::Command;
 
 use aep_relay::{Server, ServerBuilder};
 
@@ -113,8 +112,7 @@ fn process_state() -> (usize, usize, Vec<String>) {
     (count("/proc/self/task"), count("/proc/self/fd"), lines.map(str::to_owned).collect())
 }
 
-#[test]
-#[ignore = "started by the test below it, because it counts the threads of its process"]
+/// Runs in a child process, because it counts the threads of its process.
 fn starts_and_stops_100_times() {
     let directory = scratch_directory("leaks");
     fs::write(directory.join("secret"), "0123456789abcdef0123456789abcdef").unwrap();
@@ -153,11 +151,13 @@ fn starts_and_stops_100_times() {
 
 #[test]
 fn embedded_relay_leaks_nothing_and_leaves_its_host_process_alone() {
+    if subprocess::is_child() {
+        return starts_and_stops_100_times();
+    }
     let notify = scratch_directory("host").join("notify");
     let service_manager = UnixDatagram::bind(&notify).unwrap();
-    let mut command = Command::new("sh");
-    command.args(["-c", "ulimit -S -n 900; LISTEN_PID=$$ exec \"$@\"", "sh"]).arg(std::env::current_exe().unwrap());
-    command.args(["--exact", "embedded::starts_and_stops_100_times", "--ignored", "--nocapture", "--quiet"]);
+    let mut command = subprocess::command(&["sh", "-c", "ulimit -S -n 900; LISTEN_PID=$$ exec \"$@\"", "sh"]);
+    command.args(["--nocapture", "--quiet"]);
     // The binary would refuse to start with any of these.
     command.envs([("AEP_MAX_BODY", "much"), ("AEP_CONFIG", "/missing"), ("LISTEN_FDS", "1")]);
     let output = command.env("NOTIFY_SOCKET", &notify).output().unwrap();

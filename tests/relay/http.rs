@@ -33,10 +33,9 @@ fn the_boot_line_tells_address_cores_and_posture() {
 }
 
 #[test]
+#[ignore = "needs IPv6"]
 fn the_loopback_of_ipv6_can_be_bound() {
-    if std::net::TcpListener::bind("[::1]:0").is_err() {
-        return; // a machine without IPv6
-    }
+    require::present("IPv6", "enable it on loopback", std::net::TcpListener::bind("[::1]:0").ok());
     let relay = Relay::start(|options| {
         options.env("AEP_HOST", "::1");
     });

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::support::{Http, Relay, request};
+use crate::support::{Http, Relay, request, require};
 
 const DASHBOARD: &str = include_str!("../../src/kit/grafana.json");
 const ALERTS: &str = include_str!("../../src/kit/alerts.yaml");
@@ -164,6 +164,7 @@ fn run_recipe(heading: &str, root: &Path) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
     const USER: u32 = 61_234;
     // systemd's layout: a link to a directory whose owner has no passwd entry.
@@ -174,10 +175,7 @@ fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
     let data = root.join("var/lib/aep-relay");
     symlink("private/aep-relay", &data).unwrap();
     fs::write(root.join("etc/aep-relay/token"), "sesame\n").unwrap();
-    if chown(&data, Some(USER), Some(USER)).is_err() {
-        crate::support::skip("root, to change a file's owner", "run the tests as root");
-        return fs::remove_dir_all(root).unwrap();
-    }
+    require::present("root", "run it as root", chown(&data, Some(USER), Some(USER)).ok());
     let start = |protocols: &str| {
         for file in fs::read_dir(&data).unwrap().map(Result::unwrap) {
             assert_eq!(file.metadata().unwrap().uid(), USER, "{file:?}");

@@ -111,21 +111,13 @@ fn a_process_whose_outputs_are_full_pipes_from_the_start_serves_and_ends_as_any_
     assert_eq!(exit_status(&mut child).code(), Some(0));
 }
 
-/// Part of the next test: a process of its own, since its stderr is to be a full pipe.
-#[test]
-#[ignore = "started by the test below it"]
-fn panics_with_a_log() {
-    log::start("off", LogFormat::Text).unwrap();
-    panic!("on purpose");
-}
-
 #[test]
 fn a_panic_does_not_wait_for_a_pipe_and_is_told_whatever_the_level() {
-    let panics = |stderr: Stdio| {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "logging::panics_with_a_log", "--ignored", "--test-threads", "1"]);
-        command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap()
-    };
+    if subprocess::is_child() {
+        log::start("off", LogFormat::Text).unwrap();
+        panic!("on purpose");
+    }
+    let panics = |stderr: Stdio| subprocess::command(&[]).stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
     let (_stderr, stderr) = full_pipe();
     assert_eq!(exit_status(&mut panics(stderr)).code(), Some(101));
     let output = panics(Stdio::piped()).wait_with_output().unwrap();

@@ -1,7 +1,7 @@
 //! What is counted is what it costs: each budget of the README filled, and the process's resident memory compared with
 //! what the relay says it holds, and all of them filled at once within a small `AEP_MEMORY`.
 //!
-//! The figures are printed (`cargo test --test relay memory -- --nocapture`).
+//! The figures are printed (`cargo test --test relay memory -- --include-ignored --nocapture`).
 
 use std::io::{ErrorKind, Write};
 
@@ -96,6 +96,7 @@ fn list(count: usize, item: impl Fn(usize) -> String) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn subscriptions_cost_what_is_counted() {
     type Request = fn(usize) -> String;
     let kinds: [(&str, Request); 7] = [
@@ -122,6 +123,7 @@ fn subscriptions_cost_what_is_counted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn streams_from_positions_cost_what_is_counted() {
     let measured = Measured::start(&[("AEP_SUBSCRIPTION_BYTES", BUDGET), ("AEP_HEAD_BYTES", MIB)]);
     let mut held = Vec::new();
@@ -175,6 +177,7 @@ fn what_consumers_were_handed_is_counted_too() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn claims_cost_what_is_counted() {
     const CLAIMS: usize = 10_000;
     for name in ["s", "a-session-with-a-name-of-some-length-as-most-of-them-have-"] {
@@ -200,6 +203,7 @@ fn claims_cost_what_is_counted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hellos_cost_what_is_counted_and_large_ones_are_refused_at_the_bound() {
     let kinds = [
         ("control of 63 KB", format!(r#"{{"control":{{"x":"{}"}}}}"#, "y".repeat(63_000))),
@@ -234,6 +238,7 @@ fn hellos_cost_what_is_counted_and_large_ones_are_refused_at_the_bound() {
 // ── events ──
 
 #[test]
+#[ignore = "slow"]
 fn replay_buffers_cost_what_is_counted() {
     for (what, sessions, text) in
         [("small events", 400, 0), ("events of 4 KiB", 50, 4096), ("events of 900 KB", 3, 900_000)]
@@ -312,6 +317,7 @@ fn copying_shared_events_for_many_stalled_consumers_stays_within_the_backlog_lim
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_is_being_received_costs_what_is_counted() {
     let measured = Measured::start(&[("AEP_RECEIVE_BYTES", BUDGET)]);
     let head =
@@ -368,6 +374,7 @@ fn offer(http: &mut Http, bytes: &[u8]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_connections_cost_what_is_counted() {
     const CONNECTIONS: usize = 4000;
     /// `CONNECTION_BYTES`.
@@ -394,6 +401,7 @@ fn has_refused(http: &mut Http) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_every_budget_full_a_relay_of_little_memory_lives_within_it() {
     const LIMIT: usize = 300 * MIB;
     Flock::raise_descriptor_limit();

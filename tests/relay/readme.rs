@@ -1,14 +1,14 @@
 //! Checks `README.md` and every page in `docs/` against the product: examples, and the names of metrics and
 //! settings.
 //!
-//! The examples need a POSIX shell and `curl`. Without `curl` they are skipped, unless `AEP_INTEROP=require`.
+//! The examples need a POSIX shell and `curl`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::Relay;
+use crate::support::{Relay, require};
 
 const ADDRESS: &str = "http://127.0.0.1:8787";
 
@@ -47,15 +47,6 @@ fn console_lines(text: &str, fence: &str) -> Vec<(String, String)> {
     found
 }
 
-/// Whether there is no `curl`, which is said. Where everything has to run it must be there.
-fn lacks_curl() -> bool {
-    let is_missing = Command::new("curl").arg("--version").output().is_err();
-    if is_missing {
-        crate::support::skip("curl", "apt install curl");
-    }
-    is_missing
-}
-
 /// What a shell prints.
 fn shell(script: &str) -> String {
     let output = Command::new("sh").args(["-c", script]).output().unwrap();
@@ -64,10 +55,9 @@ fn shell(script: &str) -> String {
 
 /// Runs each page's `console` blocks in order against a new relay with default settings.
 #[test]
+#[ignore = "needs curl"]
 fn console_examples_print_what_the_pages_show() {
-    if lacks_curl() {
-        return;
-    }
+    require::program("curl");
     let mut commands = 0;
     for (path, text) in pages() {
         let mut relay = None;
@@ -96,10 +86,9 @@ fn without_chance(printed: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn sessions_example_prints_what_the_page_shows() {
-    if lacks_curl() {
-        return;
-    }
+    require::program("curl");
     let lines = console_lines(&page("docs/guide/work-queues.md"), "```console sessions");
     assert!(lines.len() >= 8, "the sessions example was not found");
     let directory = crate::support::scratch("readme");
@@ -127,12 +116,10 @@ fn without_numbers(printed: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs the device-client example"]
 fn devices_example_prints_what_the_page_shows() {
     let client = Path::new(env!("CARGO_BIN_EXE_aep-relay")).with_file_name("examples").join("device-client");
-    if !client.exists() {
-        crate::support::skip("the device-client example", "cargo build --all-features --examples");
-        return;
-    }
+    require::present("the device-client example", "cargo build --examples", client.exists().then_some(()));
     let lines = console_lines(&page("docs/guide/devices.md"), "```console devices");
     assert!(lines.len() >= 5, "the devices example was not found");
     let directory = crate::support::scratch("readme-devices");

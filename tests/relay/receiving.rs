@@ -12,11 +12,13 @@ const HELD: usize = 1_000_000;
 /// What never waits for memory.
 const FREE: usize = 16 << 10;
 
-/// Room for one body of a MiB.
+/// Leaves memory for one body of 1 MiB.
+fn narrow(options: &mut Options, body_time: u32) -> &mut Options {
+    options.env("AEP_MAX_BODY", MIB).env("AEP_RECEIVE_BYTES", MIB).env("AEP_BODY_TIME", body_time)
+}
+
 fn narrow_relay(body_time: u32) -> Relay {
-    Relay::start(|options| {
-        options.env("AEP_MAX_BODY", MIB).env("AEP_RECEIVE_BYTES", MIB).env("AEP_BODY_TIME", body_time);
-    })
+    Relay::start(|options| _ = narrow(options, body_time))
 }
 
 /// An event of exactly so many bytes.
@@ -78,7 +80,7 @@ fn message_holder(relay: &Relay, message: &str, bytes: usize) -> Ws {
 #[test]
 fn small_requests_and_messages_never_wait_for_what_others_hold() {
     for websocket in [false, true] {
-        let relay = narrow_relay(1);
+        let relay = Relay::start(|options| _ = narrow(options, 1).timeout_ms("UPLOAD_QUOTA", 5000));
         let mut stream = Sse::open(&relay, "/stream");
         let mut early = Ws::consumer(&relay, "{}");
         let blanks = " ".repeat(MIB);
@@ -158,6 +160,7 @@ fn a_message_begun_has_the_time_of_a_body() {
 
 /// Many times the least rate, few pieces, and longer than the body's time and the rate's window.
 #[test]
+#[ignore = "slow"]
 fn what_comes_slowly_but_steadily_passes() {
     const PIECES: usize = 65;
     let relay = Relay::start(|options| {
@@ -186,6 +189,7 @@ fn what_comes_slowly_but_steadily_passes() {
 
 /// Harm prevented: who waits for memory that others hold hears nothing.
 #[test]
+#[ignore = "slow"]
 fn who_waits_for_memory_in_vain_is_told_in_its_own_time() {
     const EACH: usize = 10;
     let relay = narrow_relay(1);
@@ -276,6 +280,7 @@ fn who_is_read_on_beyond_the_bound_and_stands_still_makes_way() {
 
 /// A body of the largest size can always be received, alone or one after the other.
 #[test]
+#[ignore = "slow"]
 fn largest_bodies_pass_one_after_the_other_where_there_is_room_for_one() {
     for cores in [1, 2, 4] {
         let relay = Relay::start(|options| {

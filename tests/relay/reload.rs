@@ -273,6 +273,7 @@ fn sessions_over_a_lower_cap_go_at_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hundred_reloads_under_a_thousand_streams_lose_double_and_cut_nothing() {
     let reloading = Reloading::start("many", "");
     let relay = &reloading.relay;
@@ -355,4 +356,9 @@ fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
         relay.kill();
     }
     fs::remove_dir_all(runtime).unwrap();
+}
+
+#[test]
+fn a_relay_reloads_although_the_tests_run_under_nohup() {
+    crate::support::subprocess::run(&["nohup"], || Relay::plain().reload());
 }

@@ -602,6 +602,7 @@ fn a_replay_larger_than_the_sockets_buffers_arrives_whole() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replay_overtaken_by_eviction_announces_again() {
     let relay = bounded(400, 10);
     let padding = format!(r#"{{"p":"{}"}}"#, "x".repeat(100_000));

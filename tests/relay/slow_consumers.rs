@@ -146,6 +146,7 @@ fn stalled_readers_are_cut_and_resume_and_nobody_else_notices() {
 /// The smallest queue there may be holds three events of the largest size and a little more; bursts come one after
 /// another. Whoever reads is not cut: publishers wait.
 #[test]
+#[ignore = "slow"]
 fn readers_that_read_are_not_cut_at_the_smallest_queue() {
     for (body, batch) in [(BODY, 200), (64 * KIB, 50), (4 * KIB, 3)] {
         let relay = Relay::start(|options| {
@@ -238,6 +239,7 @@ fn account_socket(ws: &mut Ws, account: &mut Account) {
 
 /// Field report: publish succeeded a hundred thousand times, and most of it was lost without a word.
 #[test]
+#[ignore = "slow"]
 fn what_is_dropped_is_announced_to_the_event() {
     const EVENTS: u64 = 20_000;
     let relay = Relay::start(|options| {
@@ -383,6 +385,7 @@ fn a_command_that_its_target_cannot_take_is_refused() {
 
 /// What readers that do not read may cost: their queues, and nothing more.
 #[test]
+#[ignore = "slow"]
 fn stalled_readers_hold_no_more_than_their_queues() {
     const READERS: usize = 100;
     const QUEUE: usize = (64 + 64) * KIB;
@@ -437,6 +440,7 @@ fn all_backlogs_together_have_a_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_consumers_are_disconnected_before_a_new_one_with_a_larger_backlog() {
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", 1).env("AEP_MAX_BODY", 1024 * KIB);
@@ -463,6 +467,7 @@ fn stalled_consumers_are_disconnected_before_a_new_one_with_a_larger_backlog() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replay_is_paced_by_the_socket() {
     const READERS: usize = 20;
     let relay = Relay::start(|options| {

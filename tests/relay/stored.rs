@@ -337,8 +337,9 @@ fn metrics_report_the_size_and_the_span_of_the_history() {
 
 /// A limit on the size of files makes writes fail as on a full disk, and needs no privileges.
 #[test]
+#[ignore = "needs prlimit"]
 fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
-    let Some(prlimit) = program::find_or_skip("prlimit") else { return };
+    let prlimit = require::program("prlimit");
     let directory = scratch("history");
     let mut relay = start_with(&directory, 2, &[], |options| _ = options.before("trap '' XFSZ"));
     let limit = |size: &str| {

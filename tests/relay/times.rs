@@ -89,7 +89,7 @@ fn times() -> impl Strategy<Value = Vec<(String, Option<i64>)>> {
 }
 
 /// Applies a JavaScript function to each event as the watch page parses it, in a time zone other than UTC.
-fn read_by_the_page(events: &[String], function: &str) -> Option<serde_json::Value> {
+fn read_by_the_page(events: &[String], function: &str) -> serde_json::Value {
     let page = concat!(
         "const location = { pathname: '/' }, localStorage = { getItem: () => null };",
         include_str!("../../src/gateway/page/script/event.js"),
@@ -97,18 +97,19 @@ fn read_by_the_page(events: &[String], function: &str) -> Option<serde_json::Val
     );
     let events_in_script = "process.argv.slice(1).map((json) => parseEvent(json))";
     let script = format!("{page}console.log(JSON.stringify({events_in_script}.map({function})));");
-    let mut node = Command::new(program::find_or_skip("node")?);
+    let mut node = Command::new(require::program("node"));
     let output = node.env("TZ", "Asia/Kolkata").args(["--eval", &script]).args(events).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Some(serde_json::from_slice(&output.stdout).unwrap())
+    serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// Returns the time and epoch that the watch page reads from each event.
-fn parsed_by_the_page(events: &[String]) -> Option<Vec<(Option<i64>, u64)>> {
-    Some(serde_json::from_value(read_by_the_page(events, "({ sortMs, epoch }) => [sortMs, epoch]")?).unwrap())
+fn parsed_by_the_page(events: &[String]) -> Vec<(Option<i64>, u64)> {
+    serde_json::from_value(read_by_the_page(events, "({ sortMs, epoch }) => [sortMs, epoch]")).unwrap()
 }
 
 #[test]
+#[ignore = "needs node"]
 fn the_watch_page_reads_a_deadline_in_any_date_notation_but_not_from_a_plain_number() {
     let dates = [
         "2024-02-28T00:00:00Z",
@@ -122,7 +123,7 @@ fn the_watch_page_reads_a_deadline_in_any_date_notation_but_not_from_a_plain_num
     let cases = dates.map(|text| (text, Some(START_MS))).into_iter().chain(["60", "300", ""].map(|text| (text, None)));
     let question = |text| event("s", 1).data(&serde_json::json!({ "expires_at": text }).to_string()).build();
     let (events, expected): (Vec<_>, Vec<_>) = cases.map(|(text, ms)| (question(text), ms)).unzip();
-    let Some(deadlines) = read_by_the_page(&events, "deadlineOf") else { return };
+    let deadlines = read_by_the_page(&events, "deadlineOf");
     assert_eq!(deadlines, serde_json::json!(expected));
 }
 
@@ -182,14 +183,14 @@ proptest! {
     }
 
     #[test]
+#[ignore = "needs node"]
     fn the_watch_page_understands_every_notation(times in times()) {
         let epochs = ["2", "2.7", "\"2\"", "\"2.7\"", "20e-1"].iter().cycle();
         let events = times.iter().zip(epochs).map(|((time, _), epoch)| {
             event("s", 1).field("time", &serde_json::json!(time).to_string()).field("epoch", epoch).build()
         });
-        if let Some(parsed) = parsed_by_the_page(&events.collect::<Vec<_>>()) {
+        let parsed = parsed_by_the_page(&events.collect::<Vec<_>>());
             assert_eq!(parsed, times.iter().map(|(_, ms)| (*ms, 2)).collect::<Vec<_>>(), "{times:?}");
-        }
     }
 
     #[test]

@@ -18,9 +18,9 @@ type Client = StreamOwned<ClientConnection, TcpStream>;
 
 const HEALTH: &[u8] = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 
-/// Starts a relay with TLS and these settings; `None` if the test is skipped.
-fn start(settings: &[(&str, &str)]) -> Option<Relay> {
-    (!Certificate::unavailable()).then(|| start_with(Certificate::shared(), settings))
+/// Starts a relay with TLS and these settings.
+fn start(settings: &[(&str, &str)]) -> Relay {
+    start_with(Certificate::shared(), settings)
 }
 
 fn start_with(certificate: &Certificate, settings: &[(&str, &str)]) -> Relay {
@@ -79,8 +79,9 @@ fn read_until(client: &mut Client, text: &str) {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn both_versions_negotiate_alpn_resume_and_end_with_close_notify() {
-    let Some(relay) = start(&[]) else { return };
+    let relay = start(&[]);
     assert!(relay.boot_line().starts_with("aep-relay on https://127.0.0.1:"));
     for version in [&TLS12, &TLS13] {
         let config = Certificate::client(version);
@@ -99,8 +100,9 @@ fn both_versions_negotiate_alpn_resume_and_end_with_close_notify() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn plain_http_is_refused_with_the_reason_and_publishes_nothing() {
-    let Some(relay) = start(&[]) else { return };
+    let relay = start(&[]);
     let mut plain = socket(relay.address());
     let post = request("POST", "/events", &[("Content-Type", "application/json")], event("s", 1).build().as_bytes());
     plain.write_all(&post).unwrap();
@@ -113,8 +115,9 @@ fn plain_http_is_refused_with_the_reason_and_publishes_nothing() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
-    let Some(relay) = start(&[("AEP_HEAD_TIME", "1")]) else { return };
+    let relay = start(&[("AEP_HEAD_TIME", "1")]);
     let mut finished = established(&relay);
     let stalled = [0, 1, 2].map(|halves| {
         let mut client = client(relay.address(), Certificate::client(&TLS13));
@@ -130,9 +133,10 @@ fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
     const HANDSHAKES: usize = 400;
-    let Some(relay) = start(&[("AEP_CORES", "1")]) else { return };
+    let relay = start(&[("AEP_CORES", "1")]);
     let mut newcomers: Vec<_> = (0..HANDSHAKES).map(|_| client(relay.address(), Certificate::client(&TLS13))).collect();
     let turns_before = relay.metric("turns", "");
     relay.signal("STOP");
@@ -148,14 +152,16 @@ fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn the_memory_budget_includes_handshakes() {
-    let Some(relay) = start(&[("AEP_MAX_CONNECTIONS", "128"), ("AEP_LOG", "debug")]) else { return };
+    let relay = start(&[("AEP_MAX_CONNECTIONS", "128"), ("AEP_LOG", "debug")]);
     wait_until("the budget is logged", || relay.stderr().contains("TLS handshakes and sessions 3 MiB"));
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn records_and_handshake_messages_may_be_split_anywhere() {
-    let Some(relay) = start(&[]) else { return };
+    let relay = start(&[]);
     for version in [&TLS12, &TLS13] {
         let mut config = Arc::unwrap_or_clone(Certificate::client(version));
         config.max_fragment_size = Some(32);
@@ -178,8 +184,9 @@ fn records_and_handshake_messages_may_be_split_anywhere() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn events_flow_while_a_key_update_has_arrived_in_part_and_after_it() {
-    let Some(relay) = start(&[]) else { return };
+    let relay = start(&[]);
     let mut client = established(&relay);
     client.write_all(&request("GET", "/stream", &[], b"")).unwrap();
     read_until(&mut client, ": open");
@@ -193,8 +200,9 @@ fn events_flow_while_a_key_update_has_arrived_in_part_and_after_it() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_request_that_arrives_with_close_notify_is_answered_and_then_closed() {
-    let Some(relay) = start(&[]) else { return };
+    let relay = start(&[]);
     let mut client = established(&relay);
     client.conn.writer().write_all(&request("GET", "/healthz", &[], b"")).unwrap();
     client.conn.send_close_notify();
@@ -202,9 +210,10 @@ fn a_request_that_arrives_with_close_notify_is_answered_and_then_closed() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_mass_disconnect_closes_every_socket_cleanly_and_frees_its_place() {
     const CLIENTS: usize = 200;
-    let Some(relay) = start(&[("AEP_CORES", "1"), ("AEP_MAX_CONNECTIONS", &CLIENTS.to_string())]) else { return };
+    let relay = start(&[("AEP_CORES", "1"), ("AEP_MAX_CONNECTIONS", &CLIENTS.to_string())]);
     let connect = |_| {
         let mut client = established(&relay);
         client.write_all(&request("GET", "/healthz", &[], b"")).unwrap();
@@ -224,8 +233,9 @@ fn a_mass_disconnect_closes_every_socket_cleanly_and_frees_its_place() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn damaged_input_ends_only_its_own_connection() {
-    let Some(relay) = start(&[]) else { return };
+    let relay = start(&[]);
     let mut damaged = established(&relay);
     damaged.conn.writer().write_all(HEALTH).unwrap();
     let mut record = records(&mut damaged);
@@ -256,18 +266,17 @@ fn damaged_input_ends_only_its_own_connection() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_client_over_the_connection_limit_gets_its_refusal_over_tls() {
-    let Some(relay) = start(&[("AEP_MAX_CONNECTIONS", "1")]) else { return };
+    let relay = start(&[("AEP_MAX_CONNECTIONS", "1")]);
     let _only = Sse::open(&relay, "/stream");
     assert_eq!(relay.get("/stream").status, 503);
     assert_eq!(rest(socket(relay.address())), "", "nothing is sent before a handshake");
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_relay_that_is_out_of_descriptors_still_answers_over_tls() {
-    if Certificate::unavailable() {
-        return;
-    }
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared()).descriptors(40).env("AEP_CORES", 1);
         options.env("AEP_MAX_CONNECTIONS", 10_000).env("AEP_HEAD_TIME", 600);
@@ -279,10 +288,8 @@ fn a_relay_that_is_out_of_descriptors_still_answers_over_tls() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
-    if Certificate::unavailable() {
-        return;
-    }
     let [files, expired, renewed] = [2, 0, 20].map(|days| Certificate::issue(Certificate::P256, days));
     let (relay, first) = (start_with(&files, &[]), files.der());
     let mut consumer = Sse::open(&relay, "/stream");
@@ -310,10 +317,8 @@ fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn usual_key_types_and_file_layouts_are_accepted() {
-    if Certificate::unavailable() {
-        return;
-    }
     for (key_type, form) in [
         ("rsa:2048", "pkey -traditional"),
         ("ec -pkeyopt ec_paramgen_curve:secp384r1", "pkey -traditional"),
@@ -329,10 +334,8 @@ fn usual_key_types_and_file_layouts_are_accepted() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
-    if Certificate::unavailable() {
-        return;
-    }
     let (good, bad) = (Certificate::shared(), Certificate::issue(Certificate::P256, 2));
     fs::write(&bad.key, good.with_key("pkey -aes128 -passout pass:secret")).unwrap();
     fs::write(&bad.cert, &fs::read(&good.cert).unwrap()[..200]).unwrap();
@@ -358,10 +361,8 @@ fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
 
 #[cfg(feature = "client")]
 #[test]
+#[ignore = "needs openssl"]
 fn commands_and_the_admin_listener_work_with_a_private_ca() {
-    if Certificate::unavailable() {
-        return;
-    }
     let (ca, data) = (Certificate::ca(), Certificate::ca().with_file_name("data"));
     let (ca, data) = (ca.to_str().unwrap(), data.to_str().unwrap());
     let settings = [("AEP_ADMIN", "0"), ("AEP_ADMIN_TLS", "on"), ("AEP_SESSIONS", "on"), ("AEP_DATA_DIR", data)];

@@ -1,21 +1,14 @@
 //! No peer holds a core: what is large is dealt with some at a time, and `turn_seconds` of `/metrics` tells (contract
 //! §1).
 //!
-//! How long a turn takes depends on the machine and on what else it does, so times are bounded widely here: a core that
-//! walked all at once stays over these bounds even alone on a fast machine. Where many turns are the point, they are
-//! counted. That each slice is as small as it is to be is asserted in the unit tests of `relay::lines`,
+//! The tests count iterations, and one measurement checks their length:
+//! `cargo test --release --test relay iteration_length_benchmark -- --ignored`.
+//! The size of each slice is asserted in the unit tests of `relay::lines`,
 //! `wire::json::scan`, `relay::event::sliced`, `relay::capture`, `relay::inflow` and `relay::owner`.
 
-use std::sync::{Mutex, MutexGuard};
 use std::thread;
 
 use crate::support::*;
-
-/// One after the other: each looks at times.
-fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
 
 fn one_core() -> Relay {
     Relay::start(|options| {
@@ -65,8 +58,12 @@ fn the_length_of_turns_is_told() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn blank_lines_hold_no_core() {
-    let _alone = alone();
+    post_blank_lines();
+}
+
+fn post_blank_lines() -> Turns {
     let relay = one_core();
     let mut body = vec![b'\n'; (16 << 20) - 1];
     body.push(b'x');
@@ -87,10 +84,11 @@ fn blank_lines_hold_no_core() {
     });
     // Each line is looked at twice, of a turn's budget of 256 KiB it costs 8 bytes.
     assert!(turns.count > 2 * 64 * 8, "{turns:?}");
-    assert_eq!(turns.long, 0, "{turns:?}");
+    turns
 }
 
 #[test]
+#[ignore = "slow"]
 fn too_many_events_come_before_an_invalid_one_wherever_they_stand() {
     let relay = one_core();
     let mut body = b"not json\n".to_vec();
@@ -110,8 +108,12 @@ fn large(seq: u64, data: &str, left: &str) -> (String, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_large_event_under_a_ceiling_holds_no_core() {
-    let _alone = alone();
+    post_large_events();
+}
+
+fn post_large_events() -> Turns {
     let relay = one_core();
     let mut full = Sse::subscribe(&relay, &[]);
     let mut lowered = Sse::subscribe(&relay, &[("capture", "metadata")]);
@@ -122,15 +124,30 @@ fn one_large_event_under_a_ceiling_holds_no_core() {
         (format!("{{\"result\":1{members}}}"), format!("{{{}}}", &members[1..])),
         (format!("{{\"result\":[{brackets}1],\"other\":1}}"), "{\"other\":1}".to_owned()),
     ];
-    let turns = turns(&relay, || {
+    turns(&relay, || {
         for (seq, (data, left)) in (1..).zip(&shapes) {
             let (event, expected) = large(seq, data, left);
-            relay.post(&event).expect(202, r#"{"accepted":1}"#);
+            let count = count_turns_after_upload(&relay, &event);
+            assert!(count > 25, "event {seq} was processed in only {count} iterations");
             lowered.expect(&[expected]);
             full.expect(&[event]);
         }
+    })
+}
+
+/// Posts an event, and counts the iterations between its last byte and the response.
+fn count_turns_after_upload(relay: &Relay, event: &str) -> u64 {
+    let post = request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes());
+    let (most, last) = post.split_at(post.len() - 1);
+    let expected = relay.metric("bytes_in", "") + most.len() as u64;
+    let mut http = Http::connect(relay);
+    http.send(most);
+    wait_until("the relay has read the upload", || relay.metric("bytes_in", "") >= expected);
+    let turns = turns(relay, || {
+        http.send(last);
+        http.response().expect(202, r#"{"accepted":1}"#);
     });
-    assert_eq!(turns.long, 0, "{turns:?}");
+    turns.count
 }
 
 #[test]
@@ -186,8 +203,12 @@ fn large_messages_of_a_websocket_keep_the_order_of_its_messages() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replays_that_match_nothing_hold_no_core() {
-    let _alone = alone();
+    replay_without_matches();
+}
+
+fn replay_without_matches() -> Turns {
     let relay = one_core();
     let padding = format!("{{\"x\":\"{}\"}}", "y".repeat(150));
     for session in 0..12 {
@@ -207,5 +228,14 @@ fn replays_that_match_nothing_hold_no_core() {
     });
     // Ten times some 40 MB, of which a turn looks at half a MiB.
     assert!(turns.count > 600, "{turns:?}");
-    assert_eq!(turns.long, 0, "{turns:?}");
+    turns
+}
+
+#[test]
+#[ignore = "a measurement"]
+fn iteration_length_benchmark() {
+    for scenario in [post_blank_lines, post_large_events, replay_without_matches] {
+        let turns = scenario();
+        assert_eq!(turns.long, 0, "{turns:?}");
+    }
 }

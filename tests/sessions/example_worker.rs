@@ -12,8 +12,9 @@ use crate::support::wait_until;
 const SHORT_TIMES: &[(&str, &str)] = &[("AEP_SESSION_IDLE_TIME", "2"), ("AEP_SESSION_RECONNECT_TIME", "0.2")];
 
 #[test]
+#[ignore = "needs Python"]
 fn the_example_worker_acks_rejects_and_survives_a_restart() {
-    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
+    let mut fleet = Fleet::start(SHORT_TIMES);
     fleet.spawn(&[&format!("{EXAMPLES}/worker.py")]);
     let job = |what: &str| event("task.submitted", json!({"do": what}));
     fleet.server.submit(&[job("sweep"), task_with(json!({"backoff_ms": 0}))]);
@@ -28,8 +29,9 @@ fn the_example_worker_acks_rejects_and_survives_a_restart() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_long_task_runs_once_and_delays_no_other_although_producers_retry_and_share_ids() {
-    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
+    let mut fleet = Fleet::start(SHORT_TIMES);
     fleet.add_worker();
     let mut tasks = jobs("long", 30);
     tasks.extend(["a", "b"].map(|name| with(with(job(name), "id", "1"), "source", name)));
@@ -44,8 +46,9 @@ fn a_long_task_runs_once_and_delays_no_other_although_producers_retry_and_share_
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_poison_task_crashes_three_workers_and_dies_alone() {
-    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
+    let mut fleet = Fleet::start(SHORT_TIMES);
     (0..2).for_each(|_| fleet.add_worker());
     let tasks = jobs("poison", 15);
     fleet.server.submit(&tasks);
@@ -61,8 +64,9 @@ fn a_poison_task_crashes_three_workers_and_dies_alone() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_rolling_deploy_and_a_relay_restart_repeat_no_task() {
-    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
+    let mut fleet = Fleet::start(SHORT_TIMES);
     (0..2).for_each(|_| fleet.add_worker());
     let mut tasks = vec![job("long1"), job("long2")];
     fleet.server.submit(&tasks);
@@ -87,8 +91,9 @@ fn a_rolling_deploy_and_a_relay_restart_repeat_no_task() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_result_that_a_full_queue_rejects_is_posted_again_before_the_ack() {
-    let Some(mut fleet) = Fleet::start(&[("AEP_SESSION_MAX_PENDING", "2")]) else { return };
+    let mut fleet = Fleet::start(&[("AEP_SESSION_MAX_PENDING", "2")]);
     fleet.add_worker();
     fleet.server.enrol("results", with(tracked(), "types", "task.completed"));
     for number in 0..2 {
@@ -108,8 +113,9 @@ fn a_result_that_a_full_queue_rejects_is_posted_again_before_the_ack() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn three_cuts_of_all_connections_repeat_no_task() {
-    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    let mut fleet = Fleet::start(&[]);
     (0..3).for_each(|_| fleet.add_worker());
     let tasks = ["long1", "long2", "long3"].map(|name| event("task.submitted", json!({"do": name})));
     fleet.server.submit(&tasks);
@@ -126,8 +132,9 @@ fn three_cuts_of_all_connections_repeat_no_task() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_worker_that_wakes_up_without_its_lease_abandons_the_task() {
-    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    let mut fleet = Fleet::start(&[]);
     fleet.add_worker();
     fleet.server.submit(&[job("checked")]);
     wait_until("the task starts", || fleet.runs().len() == 1);
@@ -146,8 +153,9 @@ fn a_worker_that_wakes_up_without_its_lease_abandons_the_task() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_worker_that_gets_the_retry_of_its_running_task_keeps_that_lease() {
-    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    let mut fleet = Fleet::start(&[]);
     fleet.add_worker();
     let task = job("long");
     fleet.server.submit(from_ref(&task));
@@ -161,8 +169,9 @@ fn a_worker_that_gets_the_retry_of_its_running_task_keeps_that_lease() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_result_or_an_error_that_is_too_large_fails_its_task_and_frees_the_worker() {
-    let Some(mut fleet) = Fleet::start(&[("AEP_MAX_BODY", "65536")]) else { return };
+    let mut fleet = Fleet::start(&[("AEP_MAX_BODY", "65536")]);
     fleet.add_worker();
     let failing = |name: &str| with(task_with(json!({"max_attempts": 1})), "payload", json!({"do": name}));
     fleet.server.submit(&[failing("oversized"), failing("huge"), failing("undecodable"), job("short")]);
@@ -174,8 +183,9 @@ fn a_result_or_an_error_that_is_too_large_fails_its_task_and_frees_the_worker() 
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_worker_that_rejects_every_task_makes_no_dead_letter() {
-    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    let mut fleet = Fleet::start(&[]);
     (0..4).for_each(|_| fleet.add_worker());
     fleet.server.submit(&["long"; 4].map(job));
     wait_until("the healthy workers are busy", || fleet.runs().len() == 4);
@@ -189,8 +199,9 @@ fn a_worker_that_rejects_every_task_makes_no_dead_letter() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_deploy_that_adds_a_type_to_the_filter_runs_every_task_once() {
-    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    let mut fleet = Fleet::start(&[]);
     fleet.add_worker();
     let mut tasks = jobs("long", 5);
     fleet.server.submit(&tasks);

@@ -1,23 +1,16 @@
-//! The protocol's public fixtures, if `AEP_TEST_SESSIONS` names their directory: each posted whole to a fresh relay.
+//! The protocol's public fixtures. Each is posted whole to a fresh relay.
 
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, lines};
-use crate::support::wait_until;
+use crate::support::{require, wait_until};
 use crate::wire::v02;
 
-/// Name and text of every fixture; none, with a note, when the directory is not named.
+/// Returns the name and text of every fixture.
 fn fixtures() -> Vec<(String, String)> {
-    let Some(directory) = std::env::var_os("AEP_TEST_SESSIONS").filter(|value| !value.is_empty()).map(PathBuf::from)
-    else {
-        crate::support::skip(
-            "the session transport fixtures",
-            "set AEP_TEST_SESSIONS; see docs/contributing/development.md",
-        );
-        return Vec::new();
-    };
+    let directory = require::data_path("sessions");
     let paths = std::fs::read_dir(&directory).expect("the directory").map(|entry| entry.unwrap().path());
     let files = paths.filter(|path| path.extension().is_some_and(|extension| extension == "ndjson"));
     let fixture = |path: PathBuf| {
@@ -30,6 +23,7 @@ fn fixtures() -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn every_event_of_every_fixture_is_accepted_in_both_versions() {
     for (name, text) in fixtures() {
         let server = Server::plain();
@@ -45,8 +39,9 @@ fn every_event_of_every_fixture_is_accepted_in_both_versions() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn the_end_to_end_fixture_ends_with_one_of_each() {
-    let Some((_, text)) = fixtures().into_iter().find(|(name, _)| name == "delivery-e2e") else { return };
+    let (_, text) = fixtures().into_iter().find(|(name, _)| name == "delivery-e2e").unwrap();
     let server = Server::plain();
     let mut stream = Stream::first(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));

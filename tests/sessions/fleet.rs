@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Server, task, task_with, with};
 use crate::support::proxy::Proxy;
-use crate::support::{Options, program, wait_until};
+use crate::support::{Options, program, require, wait_until};
 
 /// Runs the worker with a `handle` that records each run, and can crash, post a result or wait until the
 /// test creates a file. It also records each progress report.
@@ -73,16 +73,12 @@ fn configure(options: &mut Options, port: &TcpListener, settings: Settings) {
 }
 
 impl Fleet {
-    pub fn start(settings: Settings) -> Option<Self> {
-        let python = std::env::var("AEP_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-        if Command::new(&python).arg("--version").output().is_err() {
-            crate::support::skip("python3", "apt install python3");
-            return None;
-        }
+    pub fn start(settings: Settings) -> Self {
+        let python = require::python(&[]).display().to_string();
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Server::start(|options| configure(options, &port, settings));
         let proxy = Proxy::to(server.address()).without_half_close();
-        Some(Self { workers: Vec::new(), server, examples: EXAMPLES.to_owned(), port, settings, proxy, python })
+        Self { workers: Vec::new(), server, examples: EXAMPLES.to_owned(), port, settings, proxy, python }
     }
 
     /// Kills the relay, if it is running, and starts another.

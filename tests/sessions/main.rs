@@ -7,7 +7,7 @@
     unreachable_pub,
     missing_docs,
     missing_debug_implementations,
-    reason = "a test: a panic is its report, what it skips it says, and nobody else uses its modules"
+    reason = "a test: a panic is its report, and nobody else uses its modules"
 )]
 
 #[allow(dead_code, unused_imports, reason = "these suites use a part of it")]

@@ -9,25 +9,23 @@ use serde_json::{Value, json};
 use crate::client::{Server, Stream, ack, event, task, tracked, with};
 use crate::fleet::{Fleet, job};
 use crate::support::postgres::{Postgres, url};
-use crate::support::{scratch, skip, wait_until};
+use crate::support::{require, scratch, wait_until};
 
 /// Each released commit, with its manual page for sessions and whether it has an example worker.
-const RELEASES: [(&str, &str, bool); 4] = [
+const RELEASES: [(&str, &str, bool); 5] = [
     ("0d44905", "README.md", false),
     ("ae8b413", "docs/sessions.md", true),
     ("282b774", "docs/sessions.md", true),
     ("5752bb7", "docs/sessions.md", true),
+    ("3eb4529", "docs/guide/work-queues.md", true),
 ];
 
 /// Returns a file as it was in a commit.
-fn released(commit: &str, path: &str) -> Option<String> {
+fn released(commit: &str, path: &str) -> String {
     let show =
         Command::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "show", &format!("{commit}:{path}")]).output();
     let file = show.ok().filter(|show| show.status.success()).map(|show| String::from_utf8(show.stdout).unwrap());
-    if file.is_none() {
-        skip("the Git history", "git fetch --unshallow");
-    }
-    file
+    require::present("the Git history", "git fetch --unshallow", file)
 }
 
 /// Returns the page's code blocks that have this info string.
@@ -76,7 +74,7 @@ curl() {
 "#;
 
 fn check_walkthrough(commit: &str, page: &str) {
-    let Some(page) = released(commit, page) else { return };
+    let page = released(commit, page);
     let server = Server::start(|options| _ = options.token("sesame"));
     let lines: Vec<_> = blocks(&page, "console sessions").next().unwrap().lines().collect();
     let mut script = format!("events='{}'{PATIENT_CURL}", scratch("events").display());
@@ -95,6 +93,7 @@ fn check_walkthrough(commit: &str, page: &str) {
 }
 
 #[test]
+#[ignore = "needs the Git history"]
 fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
     std::thread::scope(|scope| {
         RELEASES.iter().for_each(|(commit, page, _)| _ = scope.spawn(|| check_walkthrough(commit, page)));
@@ -102,10 +101,10 @@ fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
 }
 
 /// Writes a release's example worker to a new file, and returns its path.
-fn released_worker(commit: &str) -> Option<String> {
+fn released_worker(commit: &str) -> String {
     let path = scratch("worker.py");
-    fs::write(&path, released(commit, "docs/examples/worker.py")?).unwrap();
-    Some(path.display().to_string())
+    fs::write(&path, released(commit, "docs/examples/worker.py")).unwrap();
+    path.display().to_string()
 }
 
 fn jobs(prefix: &str, count: usize) -> Vec<Value> {
@@ -126,13 +125,13 @@ fn finished_jobs(fleet: &mut Fleet) -> Vec<String> {
 
 /// Runs the workers of these releases on one queue, through a cut connection and a restart of the relay.
 fn check_workers(commits: &[&str]) {
-    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    let mut fleet = Fleet::start(&[]);
     let mut expected = vec!["sweep".to_owned()];
     for commit in commits {
-        let Some(worker) = released_worker(commit) else { return };
+        let worker = released_worker(commit);
         fleet.spawn(&[&worker]);
     }
-    let page = released(commits[0], "docs/sessions.md").unwrap();
+    let page = released(commits[0], "docs/sessions.md");
     let producer = blocks(&page, "sh").find(|block| block.contains("session_id=boss")).unwrap();
     let outcome: Value = serde_json::from_str(&run(producer, &fleet.server)).unwrap();
     assert_eq!(outcome, json!({"accepted": 2, "rejected": 0, "errors": []}));
@@ -164,6 +163,7 @@ fn check_workers(commits: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs Python and the Git history"]
 fn the_worker_and_producer_of_each_release_run_every_task_once() {
     let commits: Vec<_> = RELEASES.iter().filter(|(.., has_worker)| *has_worker).map(|(commit, ..)| *commit).collect();
     std::thread::scope(|scope| {
@@ -173,11 +173,11 @@ fn the_worker_and_producer_of_each_release_run_every_task_once() {
 }
 
 #[test]
+#[ignore = "needs Python and the Git history"]
 fn released_workers_that_do_not_resume_run_a_long_task_once_through_three_cuts() {
     for commit in ["282b774", "5752bb7"] {
-        let Some((mut fleet, worker)) = Fleet::start(&[]).zip(released(commit, "docs/examples/worker.py")) else {
-            return;
-        };
+        let mut fleet = Fleet::start(&[]);
+        let worker = released(commit, "docs/examples/worker.py");
         fs::write(fleet.server.directory().join("worker.py"), worker).unwrap();
         fleet.examples = fleet.server.directory().display().to_string();
         (0..2).for_each(|_| fleet.add_worker());
@@ -241,8 +241,9 @@ fn a_queue_survives_until_each_of_its_ids_is_cancelled() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn superseded_ids_survive_restarts_on_postgresql() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain?sslmode=disable");
     let start = || {
         let server =

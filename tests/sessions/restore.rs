@@ -162,8 +162,9 @@ fn a_refused_restore_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_restored_postgresql_dump_reuses_no_cursor_after_the_manuals_statement() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let (database, admin) = (url(&[postgres.port], "plain?sslmode=disable"), postgres.admin_url("plain"));
     let start = || {
         let server = Server::start(|options| {
@@ -174,7 +175,7 @@ fn a_restored_postgresql_dump_reuses_no_cursor_after_the_manuals_statement() {
     };
     let dump = postgres.files.path("dump");
     let run = |program, arguments: &[&str]| {
-        assert!(Command::new(find(program).unwrap()).args(["-d", &admin]).args(arguments).status().unwrap().success());
+        assert!(Command::new(find(program)).args(["-d", &admin]).args(arguments).status().unwrap().success());
     };
     let mut server = start();
     subscribe(&server);

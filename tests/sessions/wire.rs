@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, ack, event, lines, nack, on_cores, task, task_with, tracked, with};
 use crate::support::postgres::{Postgres, url};
-use crate::support::{Options, skip, wait_until};
+use crate::support::{Options, require, wait_until};
 
 pub fn v02(mut event: Value) -> Value {
     event.as_object_mut().unwrap().remove("aep_version");
@@ -72,9 +72,10 @@ fn check_version_survives_a_restart(configure: impl Fn(&mut Options)) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_sessions_version_survives_a_restart_on_both_databases() {
     check_version_survives_a_restart(|_| {});
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain?sslmode=disable");
     check_version_survives_a_restart(|options| {
         _ = options.env("AEP_SESSION_DATABASE_URL", &url).env("AEP_LEASE_TIME", 120)
@@ -136,10 +137,9 @@ fn the_response_lists_tracked_events_that_no_tracked_subscription_matches() {
 }
 
 #[test]
+#[ignore = "needs eventsource"]
 fn eventsource_loses_nothing_if_it_is_cut_before_its_first_event() {
-    let Some(modules) = std::env::var_os("AEP_EVENTSOURCE_MODULES") else {
-        return skip("eventsource", "npm install eventsource, and set AEP_EVENTSOURCE_MODULES to its node_modules");
-    };
+    let modules = require::variable("AEP_EVENTSOURCE_MODULES", "eventsource");
     let server = Server::plain();
     let _first = Stream::first(&server, "s");
     let tasks = [task(), task(), task()];

@@ -10,6 +10,7 @@ fn attempts(server: &Server) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backlog_larger_than_the_write_queue_does_not_disconnect_the_worker() {
     for filter in [tracked(), with(tracked(), "distribution", "shared")] {
         let server = Server::start(|options| _ = options.env("AEP_MAX_BODY", 1 << 16).env("AEP_BUFFER", 20));

@@ -29,15 +29,6 @@ pub struct Certificate {
 impl Certificate {
     pub const P256: &str = "ec -pkeyopt ec_paramgen_curve:prime256v1";
 
-    /// Returns whether `openssl` is missing, in which case the test is skipped.
-    pub fn unavailable() -> bool {
-        let is_missing = Command::new("openssl").arg("version").output().is_err();
-        if is_missing {
-            super::skip("openssl", "apt install openssl");
-        }
-        is_missing
-    }
-
     /// Issues a certificate for a new key. With 0 `days` it has expired already.
     pub fn issue(key_type: &str, days: u32) -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(1);
@@ -86,6 +77,7 @@ impl Certificate {
 }
 
 fn shell(directory: &Path, script: &str) -> String {
+    super::require::program("openssl");
     let output = Command::new("sh").args(["-c", script]).current_dir(directory).output().unwrap();
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()

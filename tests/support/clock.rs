@@ -13,16 +13,13 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Returns a clock that shows the real time, or skips the current test if the library is missing.
+    /// Returns a clock that shows the real time.
     #[track_caller]
-    pub fn new() -> Option<Self> {
-        let Some(library) = library() else {
-            super::program::skip("libfaketime");
-            return None;
-        };
+    pub fn new() -> Self {
+        let library = super::require::present("libfaketime", "apt install faketime", library());
         let clock = Self { library, directory: super::scratch_directory("clock") };
         clock.set(0);
-        Some(clock)
+        clock
     }
 
     fn file(&self) -> PathBuf {

@@ -18,13 +18,16 @@ pub mod program;
 #[allow(dead_code, unused_imports, reason = "each suite injects only some faults")]
 pub mod proxy;
 mod relay;
+#[allow(dead_code, reason = "each suite needs other programs")]
+pub mod require;
 #[allow(dead_code, reason = "only some suites send commands")]
 pub mod routing;
 mod scratch;
 #[allow(dead_code, reason = "only some suites test dead connections")]
 pub mod silence;
-mod skip;
 mod sse;
+#[allow(dead_code, reason = "only some suites isolate tests")]
+pub mod subprocess;
 mod transport;
 pub mod wait;
 mod websocket;
@@ -35,9 +38,8 @@ pub use event::{EventBuilder, agent_event, command, event, numbered, unplaced};
 pub use flock::{Flock, Piece};
 pub use http::{Http, Response, query, request};
 pub use port::free_address;
-pub use relay::{Options, Relay, data_directory};
+pub use relay::{Options, Relay};
 pub use scratch::{damage_file, scratch, scratch_directory, system_scratch};
-pub use skip::{shared_file, skip};
 pub use sse::{Message, Sse};
 pub use wait::{DEADLINE, uninterrupted, wait_until};
 pub use websocket::{Frame, KEY, Ws, frame_bytes, opcode, tungstenite_client, upgrade_request};

@@ -7,27 +7,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use super::port::free_port;
-use super::{program, wait_until};
+use super::{require, wait_until};
 
 /// The password of the role `app`, and its encoding in a URL.
 const PASSWORD: &str = "p@ss/word";
 const LOGIN: &str = "app:p%40ss%2Fword";
 
 /// Finds one of PostgreSQL's programs in the directory `AEP_TEST_POSTGRES_BIN`, or else in the newest Debian package.
-/// If it is missing, the test is skipped.
-pub fn find(name: &str) -> Option<PathBuf> {
+pub fn find(name: &str) -> PathBuf {
     if let Some(directory) = std::env::var_os("AEP_TEST_POSTGRES_BIN") {
         let file = Path::new(&directory).join(name);
         assert!(file.is_file(), "AEP_TEST_POSTGRES_BIN has no {name}");
-        return Some(file);
+        return file;
     }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().map(|entry| entry.unwrap().path());
     let packaged = versions.max().map(|newest| newest.join("bin").join(name)).filter(|file| file.is_file());
-    let found = packaged.or_else(|| program::find(&[name]));
-    if found.is_none() {
-        program::skip("postgresql");
-    }
-    found
+    require::present("PostgreSQL", "apt install postgresql", packaged.or_else(|| require::find_program(name)))
 }
 
 #[track_caller]
@@ -45,8 +40,8 @@ fn is_root() -> bool {
 pub struct Certificates(PathBuf);
 
 impl Certificates {
-    pub fn new() -> Option<Self> {
-        let openssl = program::find_or_skip("openssl")?;
+    pub fn new() -> Self {
+        let openssl = require::program("openssl");
         let files = Self(super::system_scratch("servers"));
         fs::create_dir(&files.0).unwrap();
         let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
@@ -57,7 +52,7 @@ impl Certificates {
             );
             run(Command::new(&openssl).args(arguments.split_whitespace()).current_dir(&files.0));
         }
-        Some(files)
+        files
     }
 
     pub fn path(&self, name: &str) -> String {
@@ -88,13 +83,13 @@ pub fn url(ports: &[u16], rest: &str) -> String {
 /// Runs SQL with `psql` and returns its output.
 #[track_caller]
 pub fn psql(url: &str, sql: &str) -> String {
-    run(Command::new(find("psql").unwrap()).env("PGCLIENTENCODING", "UTF8").args(["-XAtq", url, "-c", sql]))
+    run(Command::new(find("psql")).env("PGCLIENTENCODING", "UTF8").args(["-XAtq", url, "-c", sql]))
 }
 
 impl Postgres {
-    pub fn start() -> Option<Self> {
-        find("initdb")?;
-        let servers = Self { port: free_port(), files: Certificates::new()?, bouncer: None };
+    pub fn start() -> Self {
+        find("initdb");
+        let servers = Self { port: free_port(), files: Certificates::new(), bouncer: None };
         if is_root() {
             run(Command::new("chown").args(["-R", "postgres"]).arg(&servers.files.0));
         }
@@ -113,7 +108,7 @@ impl Postgres {
         for database in ["secure", "plain"] {
             servers.admin("postgres", &format!("CREATE DATABASE {database} OWNER app"));
         }
-        Some(servers)
+        servers
     }
 
     /// The servers refuse to run as root.
@@ -123,8 +118,8 @@ impl Postgres {
         if is_root() {
             command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);
         }
-        let file = if program == "pgbouncer" { program::find_or_skip(program) } else { find(program) };
-        command.arg(file.unwrap()).args(arguments.split(' ')).current_dir(&self.files.0);
+        let file = if program == "pgbouncer" { require::program(program) } else { find(program) };
+        command.arg(file).args(arguments.split(' ')).current_dir(&self.files.0);
         command
     }
 

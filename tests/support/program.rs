@@ -1,40 +1,25 @@
-//! Finds, runs and signals other programs.
+//! Runs and signals other programs.
 
-use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::{Arc, Once};
 
-/// Finds the first of these programs that is on the search path.
-pub fn find(names: &[&str]) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let directories: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    names
-        .iter()
-        .flat_map(|name| directories.iter().map(move |directory| directory.join(name)))
-        .find(|file| file.is_file())
-}
+use signal_hook::consts::{SIGHUP, SIGINT};
 
-/// Finds a program, or skips the current test. Also searches `/usr/sbin`, where Debian installs servers.
-#[track_caller]
-pub fn find_or_skip(name: &str) -> Option<PathBuf> {
-    let found = find(&[name]).or_else(|| Some(Path::new("/usr/sbin").join(name)).filter(|path| path.is_file()));
-    if found.is_none() {
-        skip(name);
-    }
-    found
-}
-
-/// Skips the current test because a program is missing, and names the Debian package that has it.
-#[track_caller]
-pub fn skip(program: &str) {
-    let package = match program {
-        "promtool" => "prometheus",
-        "libfaketime" => "faketime",
-        "script" => "bsdutils",
-        "chromedriver" => "chromium-driver",
-        "node" => "nodejs",
-        other => other,
-    };
-    super::skip(program, &format!("apt install {package}"));
+/// Gives later child processes the default action for SIGHUP and SIGINT, which `nohup` and a shell's `&` ignore.
+///
+/// A child inherits an ignored signal, but not a handler. This process therefore gets a handler that does nothing.
+pub fn restore_signals_for_children() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = mask.map_or(0, |mask| u64::from_str_radix(mask.trim(), 16).unwrap());
+        for signal in [SIGHUP, SIGINT] {
+            if ignored & (1 << (signal - 1)) != 0 {
+                signal_hook::flag::register(signal, Arc::default()).unwrap();
+            }
+        }
+    });
 }
 
 /// Runs a command that must succeed. Returns its standard output, followed by its standard error.

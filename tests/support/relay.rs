@@ -40,6 +40,11 @@ impl Options {
         self.env("AEP_TOKEN", token)
     }
 
+    /// Shortens a timeout that the relay reads with `ops::test_timeouts::timeout`. A release build ignores this.
+    pub fn timeout_ms(&mut self, name: &str, milliseconds: u64) -> &mut Self {
+        self.env(&format!("TEST_AEP_{name}_MS"), milliseconds)
+    }
+
     /// Turns TLS on. The clients then use it too.
     pub fn tls(&mut self, certificate: &Certificate) -> &mut Self {
         self.env("AEP_TLS_CERT", certificate.cert.display()).env("AEP_TLS_KEY", certificate.key.display())
@@ -77,6 +82,7 @@ impl Options {
     /// The command that starts the relay. It runs on two cores (or `TEST_CORES`), so that the ways between cores are
     /// taken on every machine.
     pub fn command(&self) -> Command {
+        super::program::restore_signals_for_children();
         let binary = Relay::binary();
         let mut command = if self.before.is_empty() {
             Command::new(binary)
@@ -392,11 +398,6 @@ impl Drop for Relay {
             }
         }
     }
-}
-
-/// The directory of the protocol's public conformance data, if the environment names one.
-pub fn data_directory() -> Option<PathBuf> {
-    std::env::var_os("AEP_TEST_DATA").filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 fn is_setting(name: &OsStr) -> bool {

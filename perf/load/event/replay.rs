@@ -343,8 +343,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs unpublished test data"]
     fn more_sessions_and_laps_do_not_make_a_real_trace_more_compressible() {
-        let Some(text) = crate::skip::shared_file("traces/metadata.jsonl") else { return };
+        let text = crate::require::data("traces/metadata.jsonl");
         // The file lists 20 sessions of 200 events, one after another.
         let lines: Vec<&str> = text.lines().collect();
         let sample = |sessions: usize, rounds: usize| -> Vec<&str> {

@@ -235,6 +235,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs test data"]
     fn every_displayed_member_is_in_a_schema() {
         fn defines(schema: Value<'_>, path: &str) -> bool {
             schema.member("properties").into_iter().flat_map(|properties| properties.members()).any(|property| {
@@ -243,9 +244,7 @@ mod tests {
                     || rest.and_then(|rest| rest.strip_prefix('.')).is_some_and(|r| defines(property.value, r))
             })
         }
-        let Some(directory) = std::env::var_os("AEP_TEST_SCHEMAS") else {
-            return crate::skip::skip("the AEP schemas", "set AEP_TEST_SCHEMAS; see docs/contributing/development.md");
-        };
+        let directory = crate::require::data_path("aep-schemas");
         let read = |entry: io::Result<std::fs::DirEntry>| std::fs::read_to_string(entry.unwrap().path()).ok();
         let schemas: Vec<String> = std::fs::read_dir(directory).unwrap().filter_map(read).collect();
         let is_defined = |path: &str| {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::limits::{BODY_BYTES_PER_SECOND_MIN, BODY_RATE_TIME, FAVOUR_TIME};
+use crate::ops::test_timeouts::timeout;
 
 /// The size of the read buffer, and the limit on one connection's input per iteration.
 pub(in crate::engine) const CONNECTION_BYTES_MAX: usize = 256 << 10;
@@ -59,7 +60,7 @@ impl UploadTimer {
         let waited = self.waits_until.take().is_some();
         if waited || bytes >= self.quota_at {
             self.quota_at = bytes + QUOTA_BYTES;
-            self.until = self.until.max(now.after(QUOTA_TIME));
+            self.until = self.until.max(now.after(timeout("UPLOAD_QUOTA", QUOTA_TIME)));
         }
     }
 

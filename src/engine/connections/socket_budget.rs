@@ -20,6 +20,7 @@ use crate::engine::connection::socket_use::SocketUse;
 use crate::engine::process::Process;
 use crate::engine::socket::Socket;
 use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
+use crate::ops::test_timeouts::timeout;
 
 /// The kernel memory that each socket may hold, however full the budget is. Less than this is never measured.
 pub(super) const SOCKET_BYTES_FREE: usize = 8 << 10;
@@ -95,20 +96,24 @@ impl SocketBudget {
     fn is_in_the_way(&self, of: SocketUse, sockets: usize, now: Now) -> bool {
         self.used > self.limit - self.limit / 4
             && of.bytes() > self.limit / 2 / sockets.max(1)
-            && of.is_stalled_for(RESET_TIME, now)
+            && of.is_stalled_for(reset_time(), now)
     }
 
     /// Returns whether a socket must be reset to free its memory. `may_stall` protects a peer that still answers.
     pub(super) fn must_reset(&self, socket: &Socket, of: SocketUse, may_stall: bool, sockets: usize, now: Now) -> bool {
         // A Unix socket's output is already with its peer, so a reset would free nothing.
         self.is_in_the_way(of, sockets, now)
-            && socket.unanswered_time().is_some_and(|unanswered| !may_stall || unanswered >= RESET_TIME)
+            && socket.unanswered_time().is_some_and(|unanswered| !may_stall || unanswered >= reset_time())
     }
 }
 
 fn share(process: &Process) -> usize {
     let reserved = process.limits.connections_max.saturating_mul(RECEIVE_BYTES_FREE);
     reserved.saturating_add(process.unused_backlog_bytes()) / process.cores()
+}
+
+fn reset_time() -> Duration {
+    timeout("SOCKET_RESET", RESET_TIME)
 }
 
 #[cfg(test)]

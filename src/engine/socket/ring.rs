@@ -90,11 +90,10 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn full_short_and_reset_sends_do_not_affect_the_rest_of_a_submission() {
-        let Ok(mut ring) = SendRing::new().and_then(SendRing::enable) else {
-            // The load generator's baseline includes this file too, so it cannot use the crate's helper for skipping.
-            return writeln!(io::stderr(), "SKIPPED: a test of io_uring, which this system does not allow").unwrap();
-        };
+        let mut ring =
+            SendRing::new().and_then(SendRing::enable).expect("this test needs a system that allows io_uring");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let [(healthy, mut reader), (mut reset, gone)] = [(); 2]
             .map(|()| (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0));

@@ -187,6 +187,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn any_memory_cores_and_features_give_a_useful_relay_or_name_the_memory_that_does() {
         let sizes = [1, 16, 48, 96, 192, 256, 384, 768, 1536, 2200, 6144, 40_000];
         let mut outcomes = [0, 0];

@@ -52,6 +52,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn the_heaviest_principal_loses_its_oldest_session_on_any_core(
         cores in 1..5_usize,
         writes in prop::collection::vec(

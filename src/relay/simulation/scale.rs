@@ -4,7 +4,7 @@
 //! needs an optimised build and several GiB. `SCALE_CONSUMERS` sets another size.
 //!
 //! ```sh
-//! CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --all-features --lib scale::a_million -- --ignored --nocapture
+//! CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --lib scale::a_million -- --ignored --nocapture
 //! ```
 
 use std::sync::Arc;

@@ -1,7 +1,5 @@
 //! Tests of envelope validation, and of the `delivery` member against `serde_json`.
 
-use std::path::PathBuf;
-
 use super::*;
 use crate::sessions::error::ErrorCode;
 use crate::sessions::mode::DeliveryMode;
@@ -265,34 +263,28 @@ fn weight_includes_unescaped_strings() {
     assert_eq!(escaped.weight(), plain.weight() + 5 + 2);
 }
 
-/// Reads one of the protocol's public fixtures, if `AEP_TEST_SESSIONS` is set.
-fn data(name: &str) -> Option<String> {
-    let Some(directory) = std::env::var_os("AEP_TEST_SESSIONS").filter(|value| !value.is_empty()) else {
-        crate::skip::skip(
-            "the session transport fixtures",
-            "set AEP_TEST_SESSIONS; see docs/contributing/development.md",
-        );
-        return None;
-    };
-    let path = PathBuf::from(directory).join(name);
-    Some(std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display())))
+/// Reads one of the protocol's public fixtures.
+fn data(name: &str) -> String {
+    crate::require::data(&format!("sessions/{name}"))
 }
 
 #[test]
+#[ignore = "needs unpublished test data"]
 fn the_standard_types_are_those_of_the_registry() {
-    let Some(registry) = crate::skip::shared_file("sessions/types.json") else { return };
+    let registry = crate::require::data("sessions/types.json");
     let registry: serde_json::Value = serde_json::from_str(&registry).unwrap();
     let listed: Vec<&str> = registry["types"].as_array().unwrap().iter().map(|kind| kind.as_str().unwrap()).collect();
     assert_eq!(types::STANDARD, *listed);
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn the_public_fixtures_are_events() {
-    let Some(manifest) = data("manifest.json") else { return };
+    let manifest = data("manifest.json");
     let manifest: serde_json::Value = serde_json::from_str(&manifest).unwrap();
     for fixture in manifest["fixtures"].as_array().unwrap() {
         let name = fixture["path"].as_str().unwrap().rsplit('/').next().unwrap();
-        data(name).unwrap().lines().filter(|line| !line.is_empty()).for_each(|line| drop(event(line)));
+        data(name).lines().filter(|line| !line.is_empty()).for_each(|line| drop(event(line)));
     }
 }
 

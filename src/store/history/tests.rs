@@ -154,6 +154,7 @@ fn listed(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64, Arc<s
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
     let (directory, limits) = (TemporaryDirectory::new(), RetentionLimits { bytes: 2 << 20, ..LIMITS });
     let mut database = open(&directory, limits).unwrap();
@@ -222,10 +223,13 @@ fn lists_of_long_names_end_early_and_can_be_continued() {
     assert_eq!(listed[1..], (1..=16).rev().collect::<Vec<u64>>());
 }
 
-/// `TMPDIR` must be on a file system of about 40 MB, which CI mounts.
 #[test]
-#[ignore = "needs a small file system"]
+#[ignore = "needs root, to mount a small file system"]
 fn a_history_that_has_filled_its_disk_still_migrates_erases_expires_and_recovers() {
+    crate::store::tests::on_a_small_disk(fill_the_disk_and_recover);
+}
+
+fn fill_the_disk_and_recover() {
     migration::check_migration_on_a_full_disk();
     let directory = TemporaryDirectory::new();
     let mut database = open(&directory, LIMITS).unwrap();

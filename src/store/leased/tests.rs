@@ -23,8 +23,8 @@ const LEASE_TIME: Duration = Duration::from_secs(300);
 pub(in crate::store) struct ScratchStore(ScratchSchema);
 
 impl ScratchStore {
-    pub(in crate::store) fn new() -> Option<Self> {
-        ScratchSchema::new().map(Self)
+    pub(in crate::store) fn new() -> Self {
+        Self(ScratchSchema::new())
     }
 
     pub(in crate::store) fn location(&self, name: &str) -> StoreLocation {
@@ -68,8 +68,9 @@ fn sessions(store: &mut PostgresBackend) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_lease_has_one_holder_until_it_is_released_or_expires() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let (mut first, mut second) = (store.lease("default", false), store.lease("default", false));
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").unwrap().is_none() && first.renew(&grant, true).unwrap());
@@ -90,8 +91,9 @@ fn a_lease_has_one_holder_until_it_is_released_or_expires() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let (mut holder, mut standby) = (store.lease("default", false), store.lease("default", false));
     let mut is_loading = || {
         let (state, is_available) = standby.state().unwrap();
@@ -107,8 +109,9 @@ fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_standby_with_a_short_lease_reconnects_although_logging_in_is_slow() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let (mut location, name) = (store.location("default"), uuid::Uuid::new_v4().simple());
     location.url += &format!("%20-cpost_auth_delay%3D1&application_name={name}");
     let mut lease = StoreLease::new(location, Duration::from_secs(1), false).unwrap();
@@ -120,8 +123,9 @@ fn a_standby_with_a_short_lease_reconnects_although_logging_in_is_slow() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_privilege_check_covers_every_table() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     drop(store.lease("default", false));
     let query = "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()";
     let tables: BTreeSet<String> = store.0.connect().query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect();
@@ -129,8 +133,9 @@ fn the_privilege_check_covers_every_table() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn relays_that_start_together_create_the_tables_once_and_one_gets_the_lease() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let holders = std::thread::scope(|scope| {
         let relays = [(); 6].map(|()| scope.spawn(|| store.lease("default", false).acquire("a").unwrap().is_some()));
         relays.into_iter().map(|relay| usize::from(relay.join().unwrap())).sum::<usize>()
@@ -139,8 +144,9 @@ fn relays_that_start_together_create_the_tables_once_and_one_gets_the_lease() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn an_earlier_holder_cannot_commit_after_a_takeover() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let mut paused = store.take_over(9);
     save(&mut paused, 1).unwrap();
     let mut active = store.take_over(9);
@@ -150,16 +156,18 @@ fn an_earlier_holder_cannot_commit_after_a_takeover() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_commit_fails_once_the_lease_has_expired() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let mut backend = store.take_over(9);
     store.expire();
     assert!(save(&mut backend, 1).is_err() && backend.has_closed());
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_takeover_ends_the_open_transaction_of_a_paused_relay() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     drop(store.take_over(9));
     let mut paused = store.0.connect();
     paused.set_timeout(LEASE_TIME);
@@ -169,8 +177,9 @@ fn a_takeover_ends_the_open_transaction_of_a_paused_relay() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_database_that_has_lost_commits_ends_the_term() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let mut backend = store.take_over(9);
     save(&mut backend, 1).unwrap();
     store.run("UPDATE delivery_commit SET number = previous; DELETE FROM delivery_session");
@@ -178,8 +187,9 @@ fn a_database_that_has_lost_commits_ends_the_term() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_refused_commit_leaves_nothing_and_keeps_the_term() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let mut backend = store.take_over(9);
     store.run("ALTER TABLE delivery_session ADD CHECK (incarnation <> 2)");
     let edits = [
@@ -194,8 +204,9 @@ fn a_refused_commit_leaves_nothing_and_keeps_the_term() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_holder_that_cannot_reconnect_gives_up_its_term() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let role = format!("aep_{}", uuid::Uuid::new_v4().simple());
     store.run(&format!("CREATE ROLE {role} LOGIN SUPERUSER PASSWORD '{role}'"));
     let mut grant = store.lease("default", false).acquire("a").unwrap().unwrap();
@@ -211,8 +222,9 @@ fn a_holder_that_cannot_reconnect_gives_up_its_term() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let ((requests, queue), (sender, answers)) = (unbounded(), unbounded());
     let handle = StoreHandle::new(requests);
     let answer = move |_, answer| sender.send(answer).unwrap();
@@ -232,8 +244,9 @@ fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn stores_with_different_names_have_their_own_leases_and_rows() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let mut backends = ["a", "b"].map(|name| open(&store.lease(name, false).acquire(name).unwrap().unwrap(), 9));
     backends.iter_mut().for_each(|backend| save(backend, 1).unwrap());
     backends[0].write([Edit::EndSession(1)].iter(), &[]).unwrap();
@@ -241,8 +254,9 @@ fn stores_with_different_names_have_their_own_leases_and_rows() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn only_one_store_at_a_time_routes_devices() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     let (mut first, mut second) = (store.lease("a", true), store.lease("b", true));
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").is_err_and(|error| error.to_string().contains(r#"store "a" already routes"#)));
@@ -252,8 +266,9 @@ fn only_one_store_at_a_time_routes_devices() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_newer_schema_is_refused() {
-    let Some(store) = ScratchStore::new() else { return };
+    let store = ScratchStore::new();
     drop(store.lease("default", false));
     store.run("INSERT INTO delivery_schema VALUES (99)");
     let refused = StoreLease::new(store.location("default"), LEASE_TIME, false).unwrap().prepare().unwrap_err();

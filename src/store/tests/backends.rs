@@ -64,8 +64,9 @@ macro_rules! on_both_databases {
         }
         mod on_postgres {
             $(#[test]
+            #[ignore = "needs PostgreSQL"]
             fn $name() {
-                super::ScratchStore::new().iter().for_each(super::$name);
+                super::$name(&super::ScratchStore::new());
             })+
         }
     };
@@ -420,8 +421,10 @@ fn seeded(seed: u8) -> TestRng {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
-    let (file, Some(database)) = (Scratch::new(), ScratchStore::new()) else { return };
+    let file = Scratch::new();
+    let database = ScratchStore::new();
     let (mut sqlite, mut postgres) = (TestStore::open(&file, 99), database.open(99));
     let mut random = seeded(1);
     for commit in 0..150 {
@@ -439,9 +442,11 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_copy_has_every_row_and_needs_an_empty_store() {
     for seed in 0..4 {
-        let (file, Some(database)) = (Scratch::new(), ScratchStore::new()) else { return };
+        let file = Scratch::new();
+        let database = ScratchStore::new();
         let (mut sqlite, mut random) = (TestStore::open(&file, 99), seeded(seed));
         for time in 0..8 {
             let (edits, mut delivery_edits) = random_commit(&mut random);

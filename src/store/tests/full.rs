@@ -1,10 +1,14 @@
-//! A test on a really full disk. `TMPDIR` must be on a file system of about 40 MB, which CI mounts.
+//! A test on a really full disk.
 
 use super::*;
 
 #[test]
-#[ignore = "needs a small file system"]
+#[ignore = "needs root, to mount a small file system"]
 fn a_full_disk_commits_acks_and_then_accepts_events_again() {
+    on_a_small_disk(fill_and_empty_the_disk);
+}
+
+fn fill_and_empty_the_disk() {
     let scratch = Scratch::new();
     let running = RunningStore::start(scratch.open().0);
     assert_eq!(running.commit(0, vec![Edit::SaveSession(session(7))], Vec::new()), committed(0));

@@ -55,26 +55,36 @@ enum Fault {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn seeded_faults_with_one_nats_server_lose_and_reorder_nothing_and_repeat_no_command() {
     use Fault::*;
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let mut servers = [nats];
     let mut fleet = Fleet::start(&servers);
     run_faults(&[KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay], &mut servers, &[], &mut fleet);
 }
 
+/// Before 2.12, the replicas can diverge when a NATS server fails.
 #[test]
+#[ignore = "needs nats-server 2.12 or later"]
 fn seeded_faults_with_three_nats_servers_lose_and_reorder_nothing_and_repeat_no_command() {
     use Fault::*;
-    let Some((mut servers, routes)) = Nats::three() else { return };
+    let version = Nats::start().version();
+    assert!(version >= (2, 12), "this test needs nats-server 2.12 or later, but found {version:?}");
+    run_replicated(&[KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay, PartitionNats]);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn seeded_faults_of_only_the_relays_lose_nothing_with_three_nats_servers_of_any_version() {
+    use Fault::*;
+    run_replicated(&[KillRelay, PartitionRelay, PauseRelay]);
+}
+
+fn run_replicated(faults: &[Fault]) {
+    let (mut servers, routes) = Nats::three();
     let mut fleet = Fleet::start(&servers);
     assert_eq!(servers[0].request("$JS.API.STREAM.INFO.AEP_aep", "")["config"]["num_replicas"], 3);
-    // Before 2.12, the replicas can diverge when a NATS server fails. The test above covers NATS faults there.
-    let faults: &[_] = if servers[0].version() >= (2, 12) {
-        &[KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay, PartitionNats]
-    } else {
-        &[KillRelay, PartitionRelay, PauseRelay]
-    };
     run_faults(faults, &mut servers, &routes, &mut fleet);
 }
 
@@ -124,8 +134,9 @@ fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<Link>], flee
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn rolling_restart_under_load_loses_nothing() {
-    let Some(nats) = Nats::start() else { return };
+    let nats = Nats::start();
     let mut fleet = Fleet::start(std::slice::from_ref(&nats));
     let mut workload = fleet.workload();
     for index in 0..3 {

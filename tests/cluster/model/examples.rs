@@ -12,7 +12,7 @@ use crate::{after, large_events, replay};
 
 /// Starts a relay on disk, and then one on NATS.
 fn durable(settings: &Settings) -> impl Iterator<Item = Deployment> {
-    [Store::Disk, Store::Nats].into_iter().filter_map(|store| Deployment::start(store, settings))
+    [Store::Disk, Store::Nats].into_iter().map(|store| Deployment::start(store, settings))
 }
 
 fn history(relay: &Relay, parameters: &[(&str, &str)]) -> Value {
@@ -26,6 +26,7 @@ fn run_client(relay: &Relay, arguments: &[&str]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn a_session_that_left_memory_is_replayed_and_listed() {
     for deployment in durable(&[]) {
         let (relay, sent) = (&deployment.relay, numbered("s", 0..6));
@@ -46,6 +47,7 @@ fn a_session_that_left_memory_is_replayed_and_listed() {
 
 #[cfg(feature = "client")]
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn pub_continues_the_numbering_of_an_expired_session() {
     for mut deployment in durable(&[("AEP_MAX_SESSIONS", 1)]) {
         let publish = |relay: &Relay| run_client(relay, &["pub", "--type=run.started", "--session=s"]);
@@ -64,8 +66,9 @@ fn pub_continues_the_numbering_of_an_expired_session() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_consumer_is_told_if_a_forgotten_session_starts_its_numbering_again() {
-    let Some(mut deployment) = Deployment::start(Store::Nats, &[]) else { return };
+    let mut deployment = Deployment::start(Store::Nats, &[]);
     deployment.relay.publish(&numbered("s", 0..3));
     deployment.next_day();
     deployment.next_day();
@@ -76,6 +79,7 @@ fn a_consumer_is_told_if_a_forgotten_session_starts_its_numbering_again() {
 }
 
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn an_event_without_a_position_is_replayed_after_the_events_before_it_have_expired() {
     for mut deployment in durable(&[("AEP_BUFFER", 1)]) {
         deployment.relay.publish(&numbered("s", 0..3));
@@ -89,6 +93,7 @@ fn an_event_without_a_position_is_replayed_after_the_events_before_it_have_expir
 }
 
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn a_cache_that_has_only_seen_a_late_event_does_not_hide_higher_positions() {
     for mut deployment in durable(&[]) {
         let mut sent = numbered("s", 2..5);
@@ -117,9 +122,10 @@ fn expect_gap(relay: &Relay, cursor: &str) {
 
 /// Only a read of the session could tell such an event from a publisher's retry.
 #[test]
+#[ignore = "needs nats-server"]
 fn a_very_late_event_that_expires_unread_is_a_gap() {
     for later in [Vec::new(), numbered("s", 6..7), numbered("s", 100..101)] {
-        let Some(mut deployment) = Deployment::start(Store::Nats, &[]) else { return };
+        let mut deployment = Deployment::start(Store::Nats, &[]);
         let mut sent = numbered("s", 0..100);
         let late = sent.remove(5);
         deployment.relay.publish(&sent);
@@ -134,8 +140,9 @@ fn a_very_late_event_that_expires_unread_is_a_gap() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn expiry_is_a_gap_in_a_session_that_a_restarted_relay_has_refilled_in_part() {
-    let Some(mut deployment) = Deployment::start(Store::Nats, SMALL_MEMORY) else { return };
+    let mut deployment = Deployment::start(Store::Nats, SMALL_MEMORY);
     deployment.relay.publish(&numbered("s", 0..3));
     publish_filler(&deployment.relay);
     let cursor = CursorStream::now(&deployment.relay, "{}").cursor;
@@ -150,6 +157,7 @@ fn expiry_is_a_gap_in_a_session_that_a_restarted_relay_has_refilled_in_part() {
 }
 
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn a_cache_does_not_reveal_the_position_of_a_session_that_another_agent_began() {
     for mut deployment in durable(SMALL_MEMORY) {
         deployment.relay.publish(&[event("s", 0).agent("tester").build()]);
@@ -166,8 +174,9 @@ fn a_cache_does_not_reveal_the_position_of_a_session_that_another_agent_began() 
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_live_replay_of_all_sessions_reads_only_memory_in_a_cluster() {
-    let Some(Deployment { relay, .. }) = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 2)]) else { return };
+    let Deployment { relay, .. } = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 2)]);
     let sent = numbered("s", 0..7);
     relay.publish(&sent[..6]);
     let mut consumer = Sse::subscribe(relay, &[("from", "all")]);
@@ -179,8 +188,9 @@ fn a_live_replay_of_all_sessions_reads_only_memory_in_a_cluster() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn consumers_that_resume_from_about_the_same_place_share_one_read_from_nats() {
-    let Some(Deployment { relay, .. }) = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 1)]) else { return };
+    let Deployment { relay, .. } = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 1)]);
     let sent = numbered("s", 0..30);
     let mut cursors = Vec::new();
     for event in sent.chunks(1) {
@@ -194,12 +204,10 @@ fn consumers_that_resume_from_about_the_same_place_share_one_read_from_nats() {
 }
 
 #[test]
+#[ignore = "needs libfaketime"]
 fn a_second_loss_during_a_replay_gets_its_own_gap() {
-    let Some(Deployment { relay, .. }) =
-        &Deployment::start(Store::Disk, &[("AEP_HISTORY_BYTES", 24 << 20), ("AEP_BUFFER", 2)])
-    else {
-        return;
-    };
+    let Deployment { relay, .. } =
+        &Deployment::start(Store::Disk, &[("AEP_HISTORY_BYTES", 24 << 20), ("AEP_BUFFER", 2)]);
     let publish = |seqs| large_events("s", seqs, 40_000).chunks(10).for_each(|batch| relay.publish(batch));
     let cursor = history(relay, &[("limit", "0")])["cursor"].take();
     publish(0..700);
@@ -212,8 +220,9 @@ fn a_second_loss_during_a_replay_gets_its_own_gap() {
 }
 
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
-    for deployment in Store::ALL.into_iter().filter_map(|store| Deployment::start(store, &[("AEP_BUFFER", 16)])) {
+    for deployment in Store::ALL.into_iter().map(|store| Deployment::start(store, &[("AEP_BUFFER", 16)])) {
         let relay = &deployment.relay;
         let capabilities = relay.get("/events").json()["capabilities"].take();
         let mut socket = Ws::connect(relay);
@@ -228,6 +237,7 @@ fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
 }
 
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn a_read_stops_when_its_client_leaves() {
     for deployment in durable(&[("AEP_BUFFER", 1), ("AEP_CORES", 1), ("AEP_CLUSTER_COLD_BYTES", 3 << 20)]) {
         let relay = &deployment.relay;

@@ -5,7 +5,7 @@ use crate::cursors::client::CursorStream;
 use crate::support::{Message, Relay, Sse, event, numbered};
 use crate::{after, large_events, replay};
 
-fn with_small_index() -> Option<Deployment> {
+fn with_small_index() -> Deployment {
     Deployment::start(Store::Nats, &[("AEP_CLUSTER_COLD_BYTES", 3 << 20)])
 }
 
@@ -15,8 +15,9 @@ fn publish_sessions(relay: &Relay, count: usize) {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_replay_is_told_to_reconnect_if_the_index_drops_unread_sessions() {
-    let Some(Deployment { relay, .. }) = &with_small_index() else { return };
+    let Deployment { relay, .. } = &with_small_index();
     (0..400).for_each(|number| relay.publish(&large_events(&format!("early {number}"), 0..1, 50_000)));
     let mut slow = Sse::narrow(relay, &[("live", "0")]);
     slow.event();
@@ -26,8 +27,9 @@ fn a_replay_is_told_to_reconnect_if_the_index_drops_unread_sessions() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn a_redelivery_to_a_session_that_the_index_dropped_hides_no_event() {
-    let Some(Deployment { relay, .. }) = &with_small_index() else { return };
+    let Deployment { relay, .. } = &with_small_index();
     let sent = numbered("s", 0..101);
     relay.publish(&sent[..100]);
     publish_sessions(relay, 6000);
@@ -36,8 +38,9 @@ fn a_redelivery_to_a_session_that_the_index_dropped_hides_no_event() {
 }
 
 #[test]
+#[ignore = "needs nats-server"]
 fn thousands_of_copied_events_reach_a_cursor_once() {
-    let Some(Deployment { relay, .. }) = &Deployment::start(Store::Nats, &[]) else { return };
+    let Deployment { relay, .. } = &Deployment::start(Store::Nats, &[]);
     let sent = large_events("copied", 0..9002, 500);
     (0..2).flat_map(|_| sent[..9000].chunks(500)).for_each(|batch| relay.publish(batch));
     publish_sessions(relay, 600);

@@ -19,12 +19,14 @@ use crate::random::setting;
 use store::{Deployment, Store};
 
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn every_store_answers_like_the_model() {
     compare_stores(setting("MODEL_SEED", 1));
 }
 
 /// Seed 8 holds a notice back until an event without `seq`. In seed 13, the cache lacks a session's first agent.
 #[test]
+#[ignore = "needs nats-server and libfaketime"]
 fn scoped_tokens_get_the_same_answers_in_rare_cases() {
     [8, 13].into_iter().for_each(compare_stores);
 }
@@ -37,9 +39,7 @@ fn compare_stores(seed: u64) {
     assert!(!stores.is_empty(), "MODEL_STORE must be memory, disk or nats");
     thread::scope(|scope| {
         for store in stores {
-            let Some(deployment) = Deployment::start(store, &run::settings(store, script::FIRST_SHAPE)) else {
-                continue;
-            };
+            let deployment = Deployment::start(store, &run::settings(store, script::FIRST_SHAPE));
             scope.spawn(|| run::run(deployment, &operations));
         }
     });

@@ -38,12 +38,12 @@ pub struct Deployment {
 }
 
 impl Deployment {
-    /// Starts a relay, or skips the current test if the store needs a program that is missing.
-    pub fn start(store: Store, settings: &Settings) -> Option<Self> {
+    /// Starts a relay on an empty store.
+    pub fn start(store: Store, settings: &Settings) -> Self {
         let backend = match store {
             Store::Memory => Backend::Memory,
-            Store::Disk => Backend::Disk { clock: Clock::new()?, day: 0 },
-            Store::Nats => Backend::Nats { server: Nats::start()?, first_of_today: None },
+            Store::Disk => Backend::Disk { clock: Clock::new(), day: 0 },
+            Store::Nats => Backend::Nats { server: Nats::start(), first_of_today: None },
         };
         let directory = scratch_directory("model");
         let tokens = Token::SCOPED.map(|token| {
@@ -53,7 +53,7 @@ impl Deployment {
             format!("[[auth.token]]\nname = '{token:?}'\nfile = {file:?}\ngrants = '{grants}'\n")
         });
         fs::write(directory.join("relay.toml"), tokens.concat()).unwrap();
-        Some(Self { store, relay: spawn(&backend, &directory, settings), directory, backend })
+        Self { store, relay: spawn(&backend, &directory, settings), directory, backend }
     }
 
     /// Starts a new relay on the same data, after stopping the old one if it still runs.

@@ -12,7 +12,6 @@ use crate::hooks::{Home, PATIENT};
 use crate::namespace::assert_isolated;
 use crate::notify::{Notify, Ntfy};
 use crate::support::*;
-use crate::tool::has_conda_programs;
 
 /// Kills Codex if the test fails. It would otherwise wait for its model forever.
 struct RunningCodex(Child);
@@ -25,14 +24,12 @@ impl Drop for RunningCodex {
 }
 
 #[test]
+#[ignore = "needs Codex, Chromium and ntfy"]
 fn the_link_in_an_ntfy_message_lets_a_phone_allow_the_command_of_the_real_codex() {
-    if has_conda_programs(&["ntfy"]) {
-        run_in_network_namespace("codex::notify::inside_the_network_namespace");
-    }
+    require::program("ntfy");
+    run_in_network_namespace(inside_the_network_namespace);
 }
 
-#[test]
-#[ignore = "the test above starts it in a network namespace"]
 fn inside_the_network_namespace() {
     assert_isolated();
     let home = Home::new();
@@ -51,7 +48,7 @@ fn inside_the_network_namespace() {
     let project = home.0.join("shop");
     fs::create_dir(&project).unwrap();
     let mut exec = RunningCodex(start_codex(&home, &project));
-    let mut page = Page::open(&Chromium::find().unwrap(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find(), &relay, "about:blank");
     page.resize(390, 664);
 
     // The message is sent after `--wait-unattended` has passed, so only the notifier's hold keeps the question open.

@@ -13,7 +13,6 @@ use crate::namespace::assert_isolated;
 use crate::notify::Ntfy;
 use crate::setup::{failed, in_terminal, succeeded};
 use crate::support::*;
-use crate::tool::has_conda_programs;
 
 const SYSTEMD: &str = "/lib/systemd/systemd";
 
@@ -79,17 +78,14 @@ fn scan(printed: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs Codex, Chromium, a systemd user instance and ntfy"]
 fn after_setup_a_phone_allows_a_command_of_the_real_codex_before_and_after_a_reboot() {
-    if !UserSystemd::is_available() {
-        return skip("a systemd user instance", "install systemd, and run as root with cgroup v2");
-    }
-    if has_conda_programs(&["ntfy"]) {
-        run_in_network_namespace("codex::setup::inside_the_network_namespace");
-    }
+    let remedy = "install systemd, and run as root with cgroup v2";
+    require::present("a systemd user instance", remedy, UserSystemd::is_available().then_some(()));
+    require::program("ntfy");
+    run_in_network_namespace(inside_the_network_namespace);
 }
 
-#[test]
-#[ignore = "the test above starts it in a network namespace"]
 fn inside_the_network_namespace() {
     assert_isolated();
     let home = Home::new();
@@ -137,7 +133,7 @@ fn inside_the_network_namespace() {
     failed(run(&["doctor"]), "codex skips the hooks");
     configure_codex(&home, model);
 
-    let mut phone = Page::open(&Chromium::find().unwrap(), &Relay::plain(), &sign_in);
+    let mut phone = Page::open(&Chromium::find(), &Relay::plain(), &sign_in);
     phone.wait("the token is remembered", "localStorage.length > 0");
     let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
     for day in ["monday", "tuesday"] {

@@ -12,23 +12,16 @@ use std::time::Duration;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
-use crate::tool::{self, Program};
+use crate::tool::Program;
 
 /// The watch page's address. Nothing else can use the recipe's ports in the test's network namespace.
 pub const PAGE_URL: &str = "https://localhost/";
 const CLIENT_SECRET: &str = "client-secret";
 
-/// Returns whether the programs are installed. If not, the test is skipped.
-pub fn has_tools() -> bool {
-    if tool::find(&["oauth2-proxy"]).is_none() {
-        skip("oauth2-proxy", "micromamba install -c conda-forge oauth2-proxy, and put it on PATH");
-        return false;
-    }
-    if tool::find(&["node"]).is_none() || std::env::var_os("AEP_OIDC_MODULES").is_none() {
-        skip("Node.js with oidc-provider", "npm install oidc-provider, and set AEP_OIDC_MODULES to its node_modules");
-        return false;
-    }
-    !Certificate::unavailable()
+/// Checks that the proxy and the identity provider are installed.
+pub fn require_tools() {
+    require::programs(&["oauth2-proxy", "node"]);
+    require::variable("AEP_OIDC_MODULES", "oidc-provider");
 }
 
 /// Returns the recipe's code block in this language, for a relay on `localhost`.
@@ -69,7 +62,7 @@ impl Deployment {
         let relay = start_relay(directory);
 
         write("oauth2-proxy.cfg", &local("ini").replace(r#"cookie_refresh = "1m""#, r#"cookie_refresh = "1s""#));
-        let mut command = Command::new(tool::find(&["oauth2-proxy"]).unwrap());
+        let mut command = Command::new(require::program("oauth2-proxy"));
         command.env_clear().env("SSL_CERT_FILE", Certificate::ca()).current_dir(directory);
         let proxy = Program::start(command.args(["--config", "oauth2-proxy.cfg"]));
         wait_until("oauth2-proxy listens", || TcpStream::connect("127.0.0.1:443").is_ok());
@@ -88,7 +81,7 @@ impl Deployment {
 
     /// Opens the watch page in a new browser, and signs in as a member of `group`.
     pub fn sign_in(&self, group: &str) -> Page {
-        let mut page = Page::open(&Chromium::find().unwrap(), &self.relay, PAGE_URL);
+        let mut page = Page::open(&Chromium::find(), &self.relay, PAGE_URL);
         page.wait_for("button", "Sign-in");
         page.fill("[name=login]", group);
         page.fill("[name=password]", "any");

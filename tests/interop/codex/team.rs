@@ -24,14 +24,12 @@ const HOOK_TOKEN: &str = "token-of-the-developer";
 const ALLOW: &str = ".question button:enabled";
 
 #[test]
+#[ignore = "needs Codex and openssl"]
 fn a_teammate_approves_through_single_sign_on_but_other_teams_and_origins_cannot() {
-    if sign_on::has_tools() {
-        run_in_network_namespace("codex::team::inside_the_network_namespace");
-    }
+    sign_on::require_tools();
+    run_in_network_namespace(inside_the_network_namespace);
 }
 
-#[test]
-#[ignore = "the test above starts it in a network namespace"]
 fn inside_the_network_namespace() {
     assert_isolated();
     let (server, developer) = (Home::new(), Home::new());

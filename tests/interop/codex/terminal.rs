@@ -7,36 +7,29 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{CONFIG, has_codex, trusted_hooks};
+use super::{CONFIG, run_in_network_namespace, trusted_hooks};
 use crate::agents::{AWAY, ModelReply, ScriptedModel, TerminalAgent};
-use crate::namespace;
 use crate::notify::{Notify, Ntfy};
 use crate::support::free_address;
-use crate::tool::has_conda_programs;
 
 #[test]
+#[ignore = "needs Codex"]
 fn the_daemon_of_the_real_codex_waits_only_while_its_user_is_away() {
-    if has_codex() {
-        namespace::run("codex::terminal::presence_inside_the_network_namespace");
-    }
+    run_in_network_namespace(presence_inside_the_network_namespace);
 }
 
 #[test]
+#[ignore = "needs Codex"]
 fn the_real_codex_rings_for_its_own_question_and_a_usage_limit_but_not_for_an_automatic_review() {
-    if has_codex() && has_conda_programs(&["ntfy"]) {
-        namespace::run("codex::terminal::notifications_inside_the_network_namespace");
-    }
+    run_in_network_namespace(notifications_inside_the_network_namespace);
 }
 
 #[test]
+#[ignore = "needs Codex"]
 fn the_real_codex_exec_waits_for_an_answer_although_its_user_has_just_typed() {
-    if has_codex() {
-        namespace::run("codex::terminal::exec_inside_the_network_namespace");
-    }
+    run_in_network_namespace(exec_inside_the_network_namespace);
 }
 
-#[test]
-#[ignore = "a test above starts it in a network namespace"]
 fn presence_inside_the_network_namespace() {
     // By default, a daemon without a terminal runs the hooks.
     let (mut codex, model) = start(&CONFIG.replace("daemon_auto_start = false", ""), "go");
@@ -75,8 +68,6 @@ fn presence_inside_the_network_namespace() {
     ));
 }
 
-#[test]
-#[ignore = "a test above starts it in a network namespace"]
 fn notifications_inside_the_network_namespace() {
     let config = CONFIG.replace("[features]", "[features]\ndefault_mode_request_user_input = true");
     let (mut codex, model) = start(&format!("approvals_reviewer = \"auto_review\"\n{config}"), "go");
@@ -117,8 +108,6 @@ fn notifications_inside_the_network_namespace() {
     );
 }
 
-#[test]
-#[ignore = "a test above starts it in a network namespace"]
 fn exec_inside_the_network_namespace() {
     let (mut codex, model) = start(CONFIG, "exec --skip-git-repo-check go");
     model.reply(touch("hello.txt"));
@@ -139,8 +128,8 @@ fn start(config: &str, arguments: &str) -> (TerminalAgent, ScriptedModel) {
     // A request without tools asks for the session's title.
     let model = ScriptedModel::start(|request| {
         let title = json!([{"type": "output_text", "text": r#"{"title":"Test"}"#}]);
-        let has_tools = request["tools"].as_array().is_some_and(|tools| !tools.is_empty());
-        (!has_tools).then(|| output(&json!({"type": "message", "role": "assistant", "content": title})))
+        let require_tools = request["tools"].as_array().is_some_and(|tools| !tools.is_empty());
+        (!require_tools).then(|| output(&json!({"type": "message", "role": "assistant", "content": title})))
     });
     let program = std::env::var("AEP_CODEX").unwrap();
     let codex = TerminalAgent::start("codex", AWAY, &format!("'{program}' {arguments}"), |home| {

@@ -11,6 +11,7 @@ use super::{Site, View, check_all_faults};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::firefox::Firefox;
+use crate::support::require;
 use crate::tool;
 
 /// The pages of the manual that have a dashboard, as their only `html` block.
@@ -69,22 +70,31 @@ fn views(browser: &str, dashboards: Value) -> impl Iterator<Item = View> {
     })
 }
 
+/// Serves the dashboards of all sites, and returns the URL of the page that contains them.
+fn serve_dashboards(sites: &[Site]) -> String {
+    let documents = website(sites);
+    let index = documents.len() - 1;
+    format!("http://{}/{index}", serve(documents))
+}
+
 #[test]
+#[ignore = "needs Chromium and caddy"]
 fn the_manuals_dashboards_survive_a_cut_a_restart_a_stall_and_a_crash() {
-    let Some(chromium) = Chromium::find() else { return };
-    if !Firefox::is_installed() || !tool::has_conda_programs(&["caddy"]) {
-        return;
-    }
+    let chromium = Chromium::find();
+    require::program("caddy");
     check_all_faults(|sites| {
-        let documents = website(sites);
-        let index = documents.len() - 1;
-        let url = format!("http://{}/{index}", serve(documents));
-        let mut chromium = Page::open(&chromium, &sites[0].relay, "about:blank");
-        chromium.visit(&url);
-        let firefox = Firefox::open(&sites[0].relay, &url);
-        move || {
-            let in_chromium = views("Chromium", chromium.evaluate(READ_DASHBOARDS));
-            in_chromium.chain(views("Firefox", firefox.evaluate(READ_DASHBOARDS))).collect()
-        }
+        let mut page = Page::open(&chromium, &sites[0].relay, "about:blank");
+        page.visit(&serve_dashboards(sites));
+        move || views("Chromium", page.evaluate(READ_DASHBOARDS)).collect()
+    });
+}
+
+#[test]
+#[ignore = "needs Firefox and caddy"]
+fn the_manuals_dashboards_survive_the_same_faults_in_firefox() {
+    require::programs(&["firefox", "geckodriver", "caddy"]);
+    check_all_faults(|sites| {
+        let firefox = Firefox::open(&sites[0].relay, &serve_dashboards(sites));
+        move || views("Firefox", firefox.evaluate(READ_DASHBOARDS)).collect()
     });
 }

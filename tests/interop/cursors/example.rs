@@ -66,8 +66,9 @@ impl Ledger {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let (port, directory) = (free_port(), scratch_directory("follow"));
     let start_relay = || {
         Relay::start(|options| {
@@ -108,8 +109,9 @@ fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn the_example_reports_a_gap_and_exits_on_a_wrong_token() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let directory = scratch_directory("follow");
     let errors = directory.join("errors");
     // An empty file, as `mktemp` creates it, holds no cursor.

@@ -1,7 +1,6 @@
 //! npm's `eventsource`, LaunchDarkly's Python client and `httpx-sse`, used as the manual describes.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use super::{Site, View, check_all_faults};
 use crate::support::*;
@@ -12,18 +11,11 @@ fn script(name: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs Python, eventsource and caddy"]
 fn sse_libraries_survive_a_cut_a_restart_a_stall_and_a_crash() {
-    let python = std::env::var_os("AEP_PYTHON").filter(|value| !value.is_empty()).unwrap_or_else(|| "python3".into());
-    let imports = Command::new(&python).args(["-c", "import httpx_sse, ld_eventsource"]).stderr(Stdio::null()).status();
-    if !imports.is_ok_and(|status| status.success()) {
-        return skip("httpx-sse and launchdarkly-eventsource", tool::INSTALL_PYTHON_PACKAGES);
-    }
-    let Some(modules) = std::env::var_os("AEP_EVENTSOURCE_MODULES") else {
-        return skip("eventsource", "npm install eventsource, and set AEP_EVENTSOURCE_MODULES to its node_modules");
-    };
-    if !tool::has_conda_programs(&["caddy"]) {
-        return;
-    }
+    let python = require::python(&["httpx_sse", "ld_eventsource"]);
+    let modules = require::variable("AEP_EVENTSOURCE_MODULES", "eventsource");
+    require::program("caddy");
     check_all_faults(|sites| {
         let mut clients = Vec::new();
         for (route, url) in sites.iter().flat_map(Site::routes) {

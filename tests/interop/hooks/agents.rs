@@ -2,10 +2,11 @@
 
 use super::mapping::payload;
 use super::*;
+use crate::support::require;
 
 /// Checks each case of an agent's fixtures in a session of its own. `corrections` replace the expected events.
 fn check_fixtures(agent: &'static str, count: usize, corrections: &Value) {
-    let Some(fixtures) = shared_file(&format!("agent-hooks/{agent}.json")) else { return };
+    let fixtures = require::data(&format!("agent-hooks/{agent}.json"));
     let mut fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     fixtures["hooks"]["fallback"] = fixtures["fallback"].take();
     let cases = fixtures["hooks"].as_object().unwrap();
@@ -27,11 +28,13 @@ fn check_fixtures(agent: &'static str, count: usize, corrections: &Value) {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn the_qwen_code_fixtures_pass() {
     check_fixtures("qwen-code", 20, &json!({}));
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn the_gemini_cli_fixtures_pass_except_where_the_recording_contradicts_them() {
     let prompt = "write_file wants to modify src/app.ts";
     let corrections = json!({
@@ -50,15 +53,15 @@ fn the_gemini_cli_fixtures_pass_except_where_the_recording_contradicts_them() {
 }
 
 /// Replays an agent's recording, and returns the events of each session in turn.
-fn replay(agent: &'static str) -> Option<Vec<Value>> {
+fn replay(agent: &'static str) -> Vec<Value> {
     let setup = Setup::new(agent);
-    for line in shared_file(&format!("agent-hooks/{agent}-recorded.jsonl"))?.lines() {
+    for line in require::data(&format!("agent-hooks/{agent}-recorded.jsonl")).lines() {
         assert_eq!(Hook::start(&mut setup.command(&["--wait=1ms", "--capture=redacted"]), line).finish()[0], "");
     }
     setup.assert_schemas();
     let mut events = setup.events();
     events.sort_by_key(|event| (event["session"].to_string(), event["seq"].as_u64()));
-    Some(events)
+    events
 }
 
 fn types(events: &[Value]) -> String {
@@ -66,8 +69,9 @@ fn types(events: &[Value]) -> String {
 }
 
 #[test]
+#[ignore = "needs Python and unpublished test data"]
 fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
-    let Some(events) = replay("qwen-code") else { return };
+    let events = replay("qwen-code");
     let (asks, end) = ("run.started attention.requested attention.timeout", "run.finished progress.status");
     let runs = format!("{asks} tool.requested tool.completed {end}");
     let unfinished = "run.started tool.requested progress.status run.cancelled";
@@ -78,8 +82,9 @@ fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
 }
 
 #[test]
+#[ignore = "needs Python and unpublished test data"]
 fn payloads_recorded_from_gemini_cli_are_linked_without_ids() {
-    let Some(events) = replay("gemini-cli") else { return };
+    let events = replay("gemini-cli");
     let expected = "session.started run.started tool.requested tool.completed run.finished session.ended \
                     session.started run.started tool.requested attention.requested attention.resolved tool.completed \
                     run.finished run.started tool.requested run.finished session.ended";

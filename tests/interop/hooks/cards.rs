@@ -62,6 +62,7 @@ fn an_edit_shows_its_identifiers_and_says_whether_its_masked_values_differ() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
     let (claude, gemini) = (Setup::new("claude-code"), Setup::new("gemini-cli"));
     let questions = |text: &str| {

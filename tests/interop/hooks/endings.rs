@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::simulated::{AgentInput, SimulatedAgent};
 use super::*;
+use crate::support::require;
 
 /// A monitor ends a session within two checks, which are a second apart.
 const MONITOR_TIME: Duration = Duration::from_millis(2500);
@@ -35,6 +36,7 @@ fn wait_until_no_monitor_runs(setup: &Setup) {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn closing_the_terminal_ends_a_waiting_question_all_runs_and_the_session() {
     let setup = Setup::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -110,8 +112,9 @@ fn the_first_session_after_a_reboot_ends_the_sessions_from_before_it() {
 }
 
 #[test]
+#[ignore = "needs Python and unpublished test data"]
 fn the_recorded_run_of_a_codex_subagent_ends_with_the_subagent() {
-    let Some(recording) = shared_file("agent-hooks/codex-subagent-recorded.jsonl") else { return };
+    let recording = require::data("agent-hooks/codex-subagent-recorded.jsonl");
     let setup = Setup::new("codex");
     for line in recording.lines().skip_while(|line| !line.contains("SPAWN")) {
         Hook::start(&mut setup.command(&["--wait=0s"]), line).finish();

@@ -25,6 +25,7 @@ fn hold(question: &Value) -> EventBuilder {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn a_question_goes_to_the_terminal_if_only_readers_watch() {
     let setup = team_setup("codex", "read = true");
     let mut reader = scoped_socket(&setup);
@@ -39,6 +40,7 @@ fn a_question_goes_to_the_terminal_if_only_readers_watch() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn a_held_question_outlasts_an_unheld_one_and_a_grant_for_holds_cannot_answer() {
     let setup = team_setup("codex", "command = [{ session = 's', type = 'control.attention.respond', hold = true }]");
     let mut notifier = scoped_socket(&setup);

@@ -1,6 +1,7 @@
 //! The events that hooks become, and what they reveal.
 
 use super::*;
+use crate::support::require;
 
 /// Returns an event's payload without the member that depends on the time, and without what the fixtures lack:
 /// the command's position and the choices' descriptions.
@@ -15,8 +16,9 @@ pub(super) fn payload(event: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn the_codex_fixtures_pass() {
-    let Some(fixtures) = shared_file("agent-hooks/codex.json") else { return };
+    let fixtures = require::data("agent-hooks/codex.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let cases: Vec<&Value> = fixtures["hooks"].as_object().unwrap().values().chain([&fixtures["fallback"]]).collect();
     assert_eq!(cases.len(), 11);
@@ -39,13 +41,14 @@ fn the_codex_fixtures_pass() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn the_claude_code_fixtures_pass() {
-    let Some(fixtures) = shared_file("agent-hooks/claude-code.json") else { return };
+    let fixtures = require::data("agent-hooks/claude-code.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let (questions, elicitation) = (&fixtures["ask_user_question"], &fixtures["elicitation"]);
     let asks = hook("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));
     // The order of a schema's properties is the order of the form, and `Value` would sort them.
-    let text = shared_file("agent-hooks/claude-code.json").unwrap();
+    let text = require::data("agent-hooks/claude-code.json");
     let members = &text[text.rfind("\"message\"").unwrap()..text.rfind("\"expected_data\"").unwrap()];
     let elicits =
         format!(r#"{{"hook_event_name":"Elicitation","session_id":"s",{}"#, members.trim_end().trim_end_matches(','));
@@ -61,8 +64,9 @@ fn the_claude_code_fixtures_pass() {
 }
 
 #[test]
+#[ignore = "needs Python and unpublished test data"]
 fn payloads_recorded_from_codex_become_linked_events() {
-    let Some(recorded) = shared_file("agent-hooks/codex-recorded.jsonl") else { return };
+    let recorded = require::data("agent-hooks/codex-recorded.jsonl");
     let setup = Setup::new("codex");
     for line in recorded.lines() {
         assert_eq!(Hook::start(&mut setup.command(&["--wait=1ms", "--capture=full"]), line).finish()[0], "");
@@ -81,6 +85,7 @@ fn payloads_recorded_from_codex_become_linked_events() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn claude_code_hooks_reveal_content_only_as_the_capture_level_allows() {
     let private = "PRIVATE password=hunter2";
     let tool = |name: &str, mut members: Value| {
@@ -134,6 +139,7 @@ fn configured_secrets_and_the_home_directory_are_masked() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn oversized_output_is_truncated_and_marked_but_keeps_its_digest() {
     let setup = Setup::new("claude-code");
     for response in [json!({"stdout": "é".repeat(1 << 20), "stderr": "kept"}), json!(vec!["line"; 50_000])] {

@@ -10,6 +10,7 @@ use super::*;
 const AWAY: &str = "--wait-while-away --wait-unattended=1h";
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
     // The second variant reads the processes from `ps`, as on macOS.
     for variables in ["", "TEST_AEP_FALLBACKS=1"] {

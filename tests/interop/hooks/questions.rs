@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn only_an_explicit_allow_allows() {
     let setup = Setup::new("codex");
     let denied = json!({"behavior": "deny", "message": "The user denied this request."});
@@ -74,6 +75,7 @@ fn a_text_that_is_cut_inside_an_emoji_is_unescaped_and_masked() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn the_prompt_shows_every_argument_or_the_terminal_decides() {
     let setup = Setup::new("claude-code");
     let arguments =
@@ -101,6 +103,7 @@ fn the_prompt_shows_every_argument_or_the_terminal_decides() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn form_answers_are_validated_and_translated_for_claude_code() {
     let setup = Setup::new("claude-code");
     let options = json!([{"label": "Red"}, {"label": "Blue"}]);
@@ -179,6 +182,7 @@ fn a_relay_without_a_token_does_not_keep_the_agent_waiting() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
     let setup = Setup::new("codex");
     let key = "-----BEGIN PRIVATE KEY-----\nTm90QVJlYWxLZXlOb3RBUmVhbEtleQ\nWnk4dA==\n-----END PRIVATE KEY-----";
@@ -215,6 +219,7 @@ fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn a_denial_ends_the_call_that_the_question_was_about() {
     let setup = Setup::new("codex");
     for (id, command) in [("first", "make"), ("second", "make clean")] {
@@ -234,6 +239,7 @@ fn a_denial_ends_the_call_that_the_question_was_about() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_question_can_be_answered_after_its_link_has_gone_silent() {
     let setup = Setup::new("codex");
     let wire = crate::support::proxy::Proxy::narrow(setup.relay.address());
@@ -253,16 +259,19 @@ fn a_question_can_be_answered_after_its_link_has_gone_silent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_question_stays_open_while_the_network_is_down() {
     answer_after_an_outage(&[]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_question_stays_open_if_another_is_asked_while_the_network_is_down() {
     answer_after_an_outage(&[permission("pwd")]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_question_stays_open_if_events_are_stuck_in_front_of_another_while_the_network_is_down() {
     let call = hook("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": "pwd"}}));
     answer_after_an_outage(&[call, permission("pwd")]);

@@ -48,6 +48,7 @@ fn a_forbidden_session_is_kept_and_blocks_no_other_session() {
 }
 
 #[test]
+#[ignore = "needs Python and test data"]
 fn an_event_that_is_always_refused_is_dropped_and_reported_by_an_event() {
     for status in [400, 403, 413] {
         let setup = Setup::new("codex");

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command};
 
-use super::has_tools;
+use super::require_tools;
 use crate::support::*;
 use crate::tool;
 
@@ -63,10 +63,9 @@ fn start(uses_tls: bool, settings: &[(&str, &str)]) -> Relay {
 }
 
 #[test]
+#[ignore = "needs nginx, HAProxy and openssl"]
 fn both_versions_give_the_clients_address_with_and_without_tls() {
-    if !has_tools() {
-        return;
-    }
+    require_tools();
     let versions = ["send-proxy check", "send-proxy-v2 proxy-v2-options crc32c check"];
     for (uses_tls, options) in [false, true].into_iter().flat_map(|tls| versions.map(|options| (tls, options))) {
         let relay = start(uses_tls, &[SETTINGS[0], SETTINGS[1], ("AEP_LOG", "debug")]);
@@ -87,10 +86,9 @@ fn both_versions_give_the_clients_address_with_and_without_tls() {
 }
 
 #[test]
+#[ignore = "needs nginx, HAProxy and openssl"]
 fn unexpected_header_is_refused_and_the_log_names_the_setting() {
-    if !has_tools() {
-        return;
-    }
+    require_tools();
     let untrusted = [SETTINGS[0], ("AEP_TRUSTED_PROXIES", "127.0.0.9")];
     for (settings, advice) in
         [(&[][..], "set AEP_PROXY_PROTOCOL=on"), (&untrusted, "only a peer in AEP_TRUSTED_PROXIES")]
@@ -109,6 +107,7 @@ fn unexpected_header_is_refused_and_the_log_names_the_setting() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn header_may_be_split_and_a_bad_or_cut_one_ends_only_its_connection() {
     let relay = start(false, &SETTINGS);
     let exchange = |input: &[u8], piece: usize| {

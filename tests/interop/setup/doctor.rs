@@ -4,13 +4,12 @@ use std::time::SystemTime;
 
 use super::*;
 use crate::notify::Ntfy;
-use crate::tool::has_conda_programs;
+use crate::support::require;
 
 #[test]
+#[ignore = "needs ntfy"]
 fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
-    if !has_conda_programs(&["ntfy"]) {
-        return;
-    }
+    require::program("ntfy");
     let (machine, ntfy_address) = (Machine::new(), free_address());
     let expect_problem = |explanation: &str| failed(machine.run(&["doctor"]), explanation);
     // Checks a problem that one file causes, and restores the file.

@@ -1,6 +1,7 @@
 //! The macOS path of `setup`, with a script in place of `launchctl`. Python reads the property lists.
 
 use super::*;
+use crate::support::require;
 
 /// Loads a service by running the `ProgramArguments` of its property list.
 const LAUNCHCTL: &str = r#"
@@ -38,10 +39,10 @@ impl Drop for Mac {
 }
 
 #[test]
+#[ignore = "needs python3 and a debug build"]
 fn on_macos_setup_loads_and_removes_a_launchd_agent() {
-    if !cfg!(debug_assertions) || crate::tool::find(&["python3"]).is_none() {
-        return skip("the launchd test", "install python3, and use a debug build");
-    }
+    require::program("python3");
+    require::present("a debug build", "omit --release", cfg!(debug_assertions).then_some(()));
     let mac = Mac(Machine::new());
     let Mac(machine) = &mac;
     write_script(&machine.home.0.join("bin/launchctl"), LAUNCHCTL);

@@ -18,8 +18,9 @@ fn shell(text: &str, members: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_prompt() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     let mut seq = 0;
@@ -84,8 +85,9 @@ fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_form_repeats_its_tools_arguments_only_if_they_say_more() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     // A live page already has each tool call. Otherwise it would request it, and give up after five seconds.
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
@@ -107,8 +109,9 @@ fn a_form_repeats_its_tools_arguments_only_if_they_say_more() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn holds_and_their_acknowledgements_are_not_listed() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame", relay.address()));
     page.wait_for("#link", "live");

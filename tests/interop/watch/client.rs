@@ -42,7 +42,7 @@ fn publish_round(relay: &Relay, round: u64) -> Vec<String> {
 /// Checks that a dashboard loses nothing across a cut and a snapshot restart, and hears of a gap after a crash.
 /// `start` runs the dashboard, and returns once its stream is open.
 fn survives_cut_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let snapshot = scratch_directory(name).join("snapshot");
     let start_relay = |port: u16, cores: u32| {
         Relay::start(|options| {
@@ -91,6 +91,7 @@ fn survives_cut_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn three_lines_of_event_source_lose_nothing_and_report_a_crash() {
     survives_cut_and_restart("event-source", |page| {
         page.evaluate(
@@ -105,6 +106,7 @@ fn three_lines_of_event_source_lose_nothing_and_report_a_crash() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_client_loses_nothing_and_reports_a_crash() {
     survives_cut_and_restart("client", |page| {
         with_client(page, "(window.client = new RelayClient()).connect({ onEvent: show, onGap: reloadEverything })");
@@ -113,8 +115,9 @@ fn the_client_loses_nothing_and_reports_a_crash() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let events: Vec<String> = (0..2000)
         .map(|number| event(&format!("s{}", number % 4), number / 4).text("pad", &"x".repeat(350)).build())
@@ -134,8 +137,9 @@ fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_client_asks_for_a_token_until_one_works_and_stops_on_a_bad_filter() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -160,8 +164,9 @@ fn the_client_asks_for_a_token_until_one_works_and_stops_on_a_bad_filter() {
 }
 
 #[test]
+#[ignore = "needs Chromium, Python and test data"]
 fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -206,8 +211,9 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", "256KiB");
     });
@@ -239,8 +245,9 @@ fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn subscriptions_of_one_client_resume_and_close_independently() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let wire = Proxy::narrow(relay.address());
     relay.publish(&[event("a", 0).build(), event("b", 0).build()]);
@@ -273,8 +280,9 @@ fn subscriptions_of_one_client_resume_and_close_independently() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn commands_keep_their_order_and_outlive_the_subscription_that_sent_them() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
     agent.text(event("s", 0).build());
@@ -301,8 +309,9 @@ fn commands_keep_their_order_and_outlive_the_subscription_that_sent_them() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_status_handler_can_use_its_subscription_and_its_errors_do_not_affect_others() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let mut page = open_dashboard(&program, &relay, relay.address());
     with_client(
@@ -320,8 +329,9 @@ fn a_status_handler_can_use_its_subscription_and_its_errors_do_not_affect_others
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_stalled_check_of_the_default_url_is_abandoned_and_does_not_fail_the_client() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = open_dashboard(&program, &relay, relay.address());
     // The wrong token makes the client check its URL. The first request of that check gets no response.

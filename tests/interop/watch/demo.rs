@@ -5,8 +5,9 @@ use crate::devtools::Page;
 use crate::support::*;
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let mut demo = Relay::start(|options| {
         options.before("set -- demo");
     });

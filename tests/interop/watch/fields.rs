@@ -6,23 +6,20 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::skip;
+use crate::support::require;
 
 #[path = "../../../src/commands/client/demo/script.rs"]
 mod demo_script;
 
 /// Returns the payload schemas by event type.
-fn schemas() -> Option<BTreeMap<String, Value>> {
-    let Some(directory) = std::env::var_os("AEP_TEST_SCHEMAS") else {
-        skip("the AEP schemas", "set AEP_TEST_SCHEMAS; see docs/contributing/development.md");
-        return None;
-    };
+fn schemas() -> BTreeMap<String, Value> {
+    let directory = require::data_path("aep-schemas");
     let schemas = fs::read_dir(directory).unwrap().filter_map(|entry| {
         let path = entry.unwrap().path();
         let kind = path.file_name()?.to_str()?.strip_suffix(".schema.json").filter(|kind| *kind != "aep-event")?;
         Some((kind.to_owned(), serde_json::from_slice(&fs::read(&path).unwrap()).unwrap()))
     });
-    Some(schemas.collect())
+    schemas.collect()
 }
 
 /// Returns whether the schema declares a dotted path. A member's own name may contain dots.
@@ -44,8 +41,9 @@ fn undeclared(schema: &Value, value: &Value) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn the_page_summarizes_each_type_by_members_of_its_schema() {
-    let Some(schemas) = schemas() else { return };
+    let schemas = schemas();
     let source = include_str!("../../../src/gateway/page/script/words.js");
     let table = source.split_once("const SUMMARIES = ").unwrap().1.split_once(";\n").unwrap().0;
     let summaries: BTreeMap<String, String> = serde_json::from_str(table).unwrap();
@@ -62,8 +60,9 @@ fn the_page_summarizes_each_type_by_members_of_its_schema() {
 }
 
 #[test]
+#[ignore = "needs test data"]
 fn the_demo_scripts_use_only_members_of_the_schemas() {
-    let Some(schemas) = schemas() else { return };
+    let schemas = schemas();
     assert_eq!(undeclared(&schemas["tool.requested"], &serde_json::json!({"tool": {"id": 1}})), ["id"]);
     let starts = demo_script::AGENTS.map(|(_, session, _)| ("session.started", "info", session));
     let runs = demo_script::AGENTS.iter().flat_map(|(_, _, run)| *run);

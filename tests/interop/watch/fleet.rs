@@ -25,8 +25,9 @@ fn listed(page: &mut Page) -> Value {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn every_session_and_open_question_is_listed_however_long_the_history() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     // Each question is followed by 100 kB of tool output. The first belongs to the least recently active session.
     let output = json!({"tool": {"name": "Read"}, "result": "x".repeat(25_000)}).to_string();
@@ -65,8 +66,9 @@ fn every_session_and_open_question_is_listed_however_long_the_history() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn sessions_are_named_and_show_their_activity() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     let now = page.evaluate("new Date().toISOString()");
@@ -108,8 +110,9 @@ fn sessions_are_named_and_show_their_activity() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn checkouts_with_one_name_show_their_machine_and_branch() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     for (number, machine, label) in [(1, "desk%207", "api (main)"), (2, "laptop", "api (fix)")] {
         let started = event(&format!("pay-{}", uuid(number)), 0).kind("session.started");
@@ -123,8 +126,9 @@ fn checkouts_with_one_name_show_their_machine_and_branch() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let call = |number: u64| {
         let tool = format!(r#""tool":{{"name":"Bash","call_id":"c{number}"}}"#);
@@ -165,8 +169,9 @@ fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_new_question_raises_a_notification_once_they_are_turned_on() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let ask = |session| relay.publish(&[question(session, 0).id("q").data(PERMISSION).build()]);
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
@@ -196,9 +201,10 @@ fn a_new_question_raises_a_notification_once_they_are_turned_on() {
 }
 
 #[test]
+#[ignore = "needs Chromium and unpublished test data"]
 fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
-    let Some(program) = Chromium::find() else { return };
-    let Some(trace) = shared_file("traces/metadata.jsonl") else { return };
+    let program = Chromium::find();
+    let trace = require::data("traces/metadata.jsonl");
     let relay = Relay::plain();
     let lines: Vec<&str> = trace.lines().collect();
     lines.chunks(1000).for_each(|batch| relay.publish(batch));
@@ -215,8 +221,9 @@ fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     for (buffer, evicts) in [(10_000, false), (10, true)] {
         let relay = Relay::start(|options| {
             options.env("AEP_MAX_BODY", "1MiB").env("AEP_BUFFER", buffer);

@@ -19,8 +19,9 @@ fn request(page: &mut Page, text: &str, minutes: u32) -> Value {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait("the token is asked for", "document.activeElement.id === 'token'");
@@ -148,8 +149,9 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for("#link", "live");

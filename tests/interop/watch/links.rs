@@ -78,8 +78,9 @@ fn allow(page: &mut Page, wire: &Proxy, agent: &mut Ws, count: usize) -> Value {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_link_offers_allow_within_a_megabyte_whatever_the_history_holds() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let directory = scratch_directory("page-links");
     let config = directory.join("relay.toml");
     let token_file = directory.join("phone.token");
@@ -113,8 +114,9 @@ fn a_link_offers_allow_within_a_megabyte_whatever_the_history_holds() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_link_finds_a_question_that_a_long_history_follows_and_reports_a_closed_one() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_BUFFER", 10_000));
     let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
     agent.text(question("s", 0).id("first").data(&permission("May I?").to_string()).build());
@@ -134,8 +136,9 @@ fn a_link_finds_a_question_that_a_long_history_follows_and_reports_a_closed_one(
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_link_to_the_prompt_that_follows_a_timeout_shows_one_card() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     relay.publish(&[
         question("s", 0).id("asked").data(&permission("May I?").to_string()).build(),
@@ -148,8 +151,9 @@ fn a_link_to_the_prompt_that_follows_a_timeout_shows_one_card() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
     agent.text(question("s", 0).id("q").data(&permission("May I?").to_string()).build());
@@ -172,8 +176,9 @@ fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() 
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_link_with_remember_signs_later_tabs_in_only_if_the_relay_accepts_its_token() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("ses+ame"));
     let mut page = Page::open(&program, &relay, "about:blank");
     let mut open = |fragment: &str, state: &str| {

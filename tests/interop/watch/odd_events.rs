@@ -69,8 +69,9 @@ fn assert_intact(page: &mut Page) {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn nonconforming_events_break_neither_page() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let (relay, admin) = admin::start(0);
     let events = events();
     let expand_all = |page: &mut Page, list: &str, count: usize| {

@@ -13,8 +13,9 @@ fn history_requests(page: &mut Page) -> u64 {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let directory = scratch_directory("page-history");
     let start = || {
         Relay::start(|options| {
@@ -58,8 +59,9 @@ fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time()
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let directory = scratch_directory("page-many");
     let relay = Relay::start(|options| {
         options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()).env("AEP_CORES", 1);
@@ -122,8 +124,9 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let directory = scratch_directory("page-damage");
     let start =
         || Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
@@ -151,8 +154,9 @@ fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading(
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_lists_older_sessions_on_demand() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let directory = scratch_directory("page-older");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
     relay.publish(&Vec::from_iter(
@@ -169,8 +173,9 @@ fn the_page_lists_older_sessions_on_demand() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_does_not_read_unlisted_sessions_that_its_replay_has_covered() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let directory = scratch_directory("page-covered");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
     // These sessions count from 1, so only the list shows which event is their first.

@@ -8,12 +8,14 @@ use serde_json::json;
 use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::proxies::{haproxy, has_tools, nginx};
+use crate::proxies::{haproxy, nginx, require_tools};
 use crate::support::*;
 
 #[test]
+#[ignore = "needs Chromium, nginx and HAProxy"]
 fn the_page_resumes_200_sessions_through_each_proxy() {
-    let Some(program) = Chromium::find().filter(|_| has_tools()) else { return };
+    let program = Chromium::find();
+    require_tools();
     let snapshot = scratch_directory("proxied").join("snapshot");
     let start = |port: u16| {
         Relay::start(|options| {
@@ -46,10 +48,9 @@ fn the_page_resumes_200_sessions_through_each_proxy() {
 }
 
 #[test]
+#[ignore = "needs nginx and HAProxy"]
 fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
-    if !has_tools() {
-        return;
-    }
+    require_tools();
     let relay = Relay::start(|options| _ = options.token("added"));
     for proxy in [nginx(&relay, &[]), haproxy(&relay, &[])] {
         let own = format!("https://{}", proxy.tls_address);
@@ -65,8 +66,10 @@ fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
 }
 
 #[test]
+#[ignore = "needs Chromium, nginx and HAProxy"]
 fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
-    let Some(program) = Chromium::find().filter(|_| has_tools()) else { return };
+    let program = Chromium::find();
+    require_tools();
     let directory = scratch_directory("sign-on");
     let (config, secret) = (directory.join("relay.toml"), directory.join("secret"));
     fs::write(&secret, "0123456789abcdef0123456789abcdef").unwrap();

@@ -51,14 +51,14 @@ impl Agent {
 }
 
 /// Starts a relay with a token, and opens the session `s1` in a browser.
-fn open() -> Option<(Relay, Page)> {
-    let program = Chromium::find()?;
+fn open() -> (Relay, Page) {
+    let program = Chromium::find();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame&session=s1", relay.address()));
     page.wait_for("#link", "live");
-    Some((relay, page))
+    (relay, page)
 }
 
 #[track_caller]
@@ -67,8 +67,9 @@ fn wait_for_enabled(page: &mut Page, count: usize) {
 }
 
 #[test]
+#[ignore = "needs Chromium, Python and test data"]
 fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
-    let Some((relay, mut page)) = open() else { return };
+    let (relay, mut page) = open();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
     relay.publish(&[event("newer", 1).text("time", "2026-04-01T12:00:00Z").build()]);
     for width in [1280, 390] {
@@ -148,8 +149,9 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
 }
 
 #[test]
+#[ignore = "needs Chromium, Python and test data"]
 fn forms_text_answers_and_commands_match_the_schemas() {
-    let Some((relay, mut page)) = open() else { return };
+    let (relay, mut page) = open();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
     let choices = |a: &str, b: &str| json!([{"id": "1", "label": a}, {"id": "2", "label": b}]);
     let fields = json!([
@@ -232,8 +234,9 @@ fn forms_text_answers_and_commands_match_the_schemas() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_question_that_cannot_be_answered_says_why() {
-    let Some((relay, mut page)) = open() else { return };
+    let (relay, mut page) = open();
     let ask = |seq, data: Value| question("s1", seq).data(&data.to_string()).build();
     let expect = |page: &mut Page, reason: &str| {
         page.wait_for(".question .status", reason);
@@ -271,8 +274,9 @@ fn a_question_that_cannot_be_answered_says_why() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
-    let Some((relay, mut page)) = open() else { return };
+    let (relay, mut page) = open();
     let args = json!({"tool": {"name": "Write"}, "args": {"file_path": "deploy.sh", "content": "set -e\nrm -rf /srv"}});
     let data = json!({
         "kind": "permission", "prompt": "May I write?", "expires_at": "2099-06-15T12:00:00Z",
@@ -312,8 +316,9 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_question_expires_at_its_deadline_or_when_its_agent_restarts() {
-    let Some((relay, mut page)) = open() else { return };
+    let (relay, mut page) = open();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
     let mut data = permission("with a deadline");
     data["expires_at"] = page.evaluate("new Date(Date.now() + 3_600_000).toISOString()");

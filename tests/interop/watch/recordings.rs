@@ -34,8 +34,9 @@ fn run_hook(home: &Home, relay: &Relay, agent: &str, payload: &str) -> Vec<Value
 }
 
 #[test]
+#[ignore = "needs Chromium and unpublished test data"]
 fn the_state_is_right_after_every_recorded_hook() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let (home, source) = (Home::new(), Relay::start(|options| _ = options.token(TOKEN)));
     let relay = Relay::plain();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
@@ -45,7 +46,7 @@ fn the_state_is_right_after_every_recorded_hook() {
     let mut expected = BTreeMap::new();
     let mut total = 0;
     for (agent, name, states) in RECORDINGS {
-        let Some(lines) = shared_file(&format!("agent-hooks/{name}-recorded.jsonl")) else { return };
+        let lines = require::data(&format!("agent-hooks/{name}-recorded.jsonl"));
         let states = states.replace(' ', "");
         assert_eq!(lines.lines().count(), states.len(), "{name}");
         for ((payload, state), number) in lines.lines().zip(states.chars()).zip(1..) {

@@ -25,8 +25,9 @@ fn asking(session: &str, hours: u32, data: &Value) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::plain();
     let now = humantime::format_rfc3339(SystemTime::now()).to_string();
     let (start, finish, fail) = ("run.started", "run.finished", "run.failed");
@@ -58,8 +59,9 @@ fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_silent_session_stops_waiting_unless_its_question_can_still_be_answered() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let in_terminal = json!({"prompt": "May I, at the desk?", "respond_via": ["oob"]});
     let mut held = permission("May I, later?");

@@ -21,8 +21,9 @@ const IS_LIVE: &str = "document.querySelector('#link').dataset.state === 'live'"
 
 /// The cases run at once, because each waits for a timeout.
 #[test]
+#[ignore = "needs Chromium"]
 fn pages_leave_a_silent_link_and_make_progress_on_a_slow_one() {
-    let Some(program) = Chromium::find() else { return };
+    let program = Chromium::find();
     thread::scope(|scope| {
         scope.spawn(|| the_client_receives_a_large_event_and_sends_commands_meanwhile(&program));
         scope.spawn(|| the_client_resumes_and_reads_history_after_silence(&program));

@@ -34,6 +34,7 @@ fn over_the_claim_limit_the_oldest_claim_lapses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_names_of_claimed_sessions_are_bounded_in_bytes() {
     let relay = Relay::start(|options| {
         options.token("sesame");

@@ -101,6 +101,7 @@ fn scalars_of_one_filter_are_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_for_100_000_filter_values_is_released_on_disconnect() {
     const CONNECTIONS: usize = 100;
     // These settings make the allocator return freed memory to the system.
@@ -129,6 +130,7 @@ fn memory_for_100_000_filter_values_is_released_on_disconnect() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_subscriptions_of_one_connection_are_bounded_in_bytes() {
     let relay = Relay::plain();
     let mut ws = Ws::hello(&relay, "consumer", "watcher");

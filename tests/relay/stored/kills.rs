@@ -103,9 +103,7 @@ impl ResumingConsumer {
 
 #[test]
 fn seeded_kills_lose_no_confirmed_event_and_leave_no_gap() {
-    if std::env::var_os("TEST_TLS").is_some() {
-        return;
-    }
+    assert!(std::env::var_os("TEST_TLS").is_none(), "the clients of this test do not support TEST_TLS");
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
     let (rounds, mut state) = (number("HISTORY_ROUNDS", 4), number("HISTORY_SEED", 1));
     let mut below = |bound: u64| {

@@ -13,10 +13,7 @@ use crate::support::*;
 struct Chain(PathBuf);
 
 impl Chain {
-    fn new(name: &str) -> Option<Self> {
-        if Certificate::unavailable() {
-            return None;
-        }
+    fn new(name: &str) -> Self {
         let chain = Self(Certificate::ca().with_file_name(name));
         fs::create_dir(&chain.0).unwrap();
         chain.shell(&format!(
@@ -26,7 +23,7 @@ impl Chain {
              openssl x509 -req -in request -CA middle -CAkey middle.key -days 9 -extfile ../extensions -out cert",
             Certificate::P256
         ));
-        Some(chain)
+        chain
     }
 
     #[track_caller]
@@ -50,8 +47,9 @@ fn days_left(relay: &Relay) -> u64 {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn joined_files_serve_the_whole_chain_and_a_cut_one_is_refused() {
-    let Some(chain) = Chain::new("joined") else { return };
+    let chain = Chain::new("joined");
     let [cert, middle, key] = ["cert", "middle", "key"].map(|name| fs::read_to_string(chain.0.join(name)).unwrap());
     let utf16 = |text: String| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let with_marks = format!("\u{feff}{cert}\u{feff}{middle}\u{feff}{key}");
@@ -77,8 +75,9 @@ fn joined_files_serve_the_whole_chain_and_a_cut_one_is_refused() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn other_formats_work_or_name_a_conversion_that_works() {
-    let Some(chain) = Chain::new("formats") else { return };
+    let chain = Chain::new("formats");
     chain.shell(
         "openssl x509 -in cert -outform DER -out cert.der
          openssl pkcs8 -topk8 -nocrypt -in key -outform DER -out pkcs8.der
@@ -116,8 +115,9 @@ fn other_formats_work_or_name_a_conversion_that_works() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_yet() {
-    let Some(chain) = Chain::new("validity") else { return };
+    let chain = Chain::new("validity");
     chain.shell(
         "cat cert middle >served
          openssl req -new -key middle.key -subj /CN=middle |
@@ -137,8 +137,9 @@ fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_ye
 
 #[cfg(feature = "client")]
 #[test]
+#[ignore = "needs openssl"]
 fn plain_self_signed_certificate_gets_the_cause_and_a_command_that_works() {
-    let Some(chain) = Chain::new("self-signed") else { return };
+    let chain = Chain::new("self-signed");
     chain.shell("cp key key.pem; openssl req -x509 -key key.pem -out cert.pem -subj /CN=localhost");
     let check = || {
         let files = chain.pair("cert.pem", "key.pem");
@@ -164,10 +165,8 @@ fn swap_data(volume: &Path, version: &str, certificate: &Certificate) {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_do_not() {
-    if Certificate::unavailable() {
-        return;
-    }
     let volume = Certificate::ca().with_file_name("volume");
     let [first, second] = [2, 20].map(|days| Certificate::issue(Certificate::P256, days));
     swap_data(&volume, "first", &first);
@@ -177,7 +176,11 @@ fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_d
     });
     let (config, files) = (volume.join("config.toml"), Certificate { cert, key });
     fs::write(&config, "").unwrap();
-    let settings = [("AEP_CONFIG", config.to_str().unwrap()), ("AEP_TOKEN_FILE", token.to_str().unwrap())];
+    let settings = [
+        ("AEP_CONFIG", config.to_str().unwrap()),
+        ("AEP_TOKEN_FILE", token.to_str().unwrap()),
+        ("TEST_AEP_RENEWAL_POLL_MS", "300"),
+    ];
     let relay = start_with(&files, &settings);
     let served = || established(&relay).conn.peer_certificates().unwrap()[0].clone();
     let status =

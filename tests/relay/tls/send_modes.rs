@@ -5,11 +5,9 @@ use std::time::Duration;
 use crate::support::*;
 
 #[test]
+#[ignore = "needs openssl"]
 fn short_writes_and_resets_lose_nothing_for_other_consumers() {
     for (mode, tls) in [("on", false), ("off", false), ("on", true), ("off", true)] {
-        if tls && Certificate::unavailable() {
-            return;
-        }
         let relay = Relay::start(|options| {
             options.env("AEP_IO_URING", mode).env("AEP_CORES", 1);
             if tls {
@@ -46,12 +44,11 @@ os.execv(sys.argv[2], sys.argv[2:])
 "#;
 
 #[test]
+#[ignore = "needs python3"]
 fn a_seccomp_filter_that_forbids_io_uring_leads_to_send() {
     const KILL: u32 = 0x8000_0000;
     const EPERM: u32 = 0x0005_0001;
-    if std::process::Command::new("python3").arg("--version").output().is_err() {
-        return crate::support::skip("python3", "apt install python3");
-    }
+    require::program("python3");
     for (mode, action, reason) in [("auto", KILL, "a seccomp filter"), ("on", EPERM, "AEP_IO_URING is on, but")] {
         let relay = Relay::start(|options| {
             options.env("AEP_IO_URING", mode).before(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));

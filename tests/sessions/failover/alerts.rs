@@ -8,8 +8,7 @@ use serde_json::json;
 use super::{active, database, is_active, relay};
 use crate::client::{Server, tracked};
 use crate::support::postgres::Postgres;
-use crate::support::program::find_or_skip;
-use crate::support::{Options, scratch_directory, wait_until};
+use crate::support::{Options, require, scratch_directory, wait_until};
 
 const SERIES: [&str; 2] = ["aep_relay_lease_remaining_seconds", "aep_relay_lease_role{role=\"standby\"}"];
 /// More than the alert's waiting time, at one sample per second.
@@ -43,15 +42,17 @@ fn expect_firing(samples: &[Sample], instances: usize) {
     let test = json!({"interval": "1s", "input_series": series, "promql_expr_test": checks.collect::<Vec<_>>()});
     let file = json!({"rule_files": ["alerts.yaml"], "evaluation_interval": "1s", "tests": [test]});
     fs::write(directory.join("test.yaml"), file.to_string()).unwrap();
-    let mut promtool = Command::new(find_or_skip("promtool").unwrap());
+    let mut promtool = Command::new(require::program("promtool"));
     let output = promtool.args(["test", "rules", "test.yaml"]).current_dir(&directory).output().unwrap();
     assert!(output.status.success(), "{samples:?}: {output:?}");
     fs::remove_dir_all(directory).unwrap();
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and promtool"]
 fn no_active_relay_fires_while_neither_relay_can_load_the_store() {
-    let Some(postgres) = find_or_skip("promtool").and_then(|_| Postgres::start()) else { return };
+    require::program("promtool");
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     let mut earlier = active(&url, |_| {});
     earlier.enrol("s", tracked());

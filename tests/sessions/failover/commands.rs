@@ -22,8 +22,9 @@ fn run(url: &str, arguments: &[&str]) -> Result<String, String> {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn dlq_works_with_an_active_relay_with_none_and_by_url() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     let start = || relay(&url, |options| _ = options.env("AEP_STORE_NAME", "east"));
     let dlq = |arguments: &[&str]| run(&url, &[&["dlq", "--store-name", "east"], arguments].concat());
@@ -78,8 +79,9 @@ fn contents(server: &Server) -> Value {
 
 /// `restarts.rs` describes the two data directories.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_copy_of_each_released_schema_serves_the_same_data_as_the_file() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     for (release, pending) in [("0d44905", 2), ("ae8b413", 16)] {
         let mut source = stopped_with(release);
@@ -104,8 +106,9 @@ fn a_copy_of_each_released_schema_serves_the_same_data_as_the_file() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn copy_sessions_refuses_a_running_source_and_a_store_in_use() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     let mut source = Server::plain();
     let tasks = [task()];

@@ -10,8 +10,9 @@ use crate::support::postgres::{Postgres, psql, url};
 use crate::support::wait_until;
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_connection_cut_at_commit_gives_202_and_one_delivery() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let link = Link::to(postgres.port);
     let server = active(&database(link.port), |_| {});
     let mut stream = Stream::first(&server, "s");
@@ -33,8 +34,9 @@ fn a_connection_cut_at_commit_gives_202_and_one_delivery() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_database_crash_within_the_lease_only_delays_the_202() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     // With these settings, a crash loses recent commits unless the relay overrides the first one.
     postgres.admin("postgres", "ALTER SYSTEM SET synchronous_commit = off");
     postgres.admin("postgres", "ALTER SYSTEM SET wal_writer_delay = '10s'");
@@ -56,8 +58,9 @@ fn a_database_crash_within_the_lease_only_delays_the_202() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_relay_reloads_when_a_promoted_database_lacks_its_commits() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let replica = postgres.standby();
     let server = active(&url(&[postgres.port, replica], "secure?sslmode=require"), |_| {});
     let on_replica = |sql: &str| psql(&url(&[replica], "secure"), sql);
@@ -84,8 +87,9 @@ fn a_relay_reloads_when_a_promoted_database_lacks_its_commits() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_cancelled_wait_for_the_synchronous_replica_gives_no_202_until_a_replica_has_the_task() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let replica = postgres.standby();
     // The server reports the cancelled wait only as a warning, which this setting would hide.
     postgres.admin("postgres", "ALTER ROLE app SET client_min_messages = error");

@@ -15,8 +15,7 @@ use super::{active, database, records, relay};
 use crate::client::{ack, event, nack, tracked, with};
 use crate::support::port::free_address;
 use crate::support::postgres::Postgres;
-use crate::support::program::find_or_skip;
-use crate::support::wait_until;
+use crate::support::{require, wait_until};
 
 /// The clients' pause before a retry and between two batches.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -191,10 +190,12 @@ enum Fault {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and haproxy"]
 fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
     use Fault::*;
     const FAULTS: [Fault; 6] = [Kill, Pause, Terminate, Partition, CrashDatabase, FreezeWorker];
-    let Some(postgres) = find_or_skip("haproxy").and_then(|_| Postgres::start()) else { return };
+    require::program("haproxy");
+    let postgres = Postgres::start();
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     let (rounds, seed): (u64, u64) = (setting("FAILOVER_ROUNDS", 6), setting("FAILOVER_SEED", 1));
     let mut state = seed;
@@ -216,7 +217,7 @@ fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
     };
     let mut relays = [0, 1].map(spawn);
     let faster_checks = [("inter 500ms", "inter 200ms"), ("timeout check 2s", "timeout check 500ms")];
-    let balancer = Balancer::start("haproxy", addresses, &faster_checks).unwrap();
+    let balancer = Balancer::start("haproxy", addresses, &faster_checks);
     let client = Client::new(balancer.address, REQUEST_TIMEOUT);
     let queue =
         with(with(with(tracked(), "types", "task.submitted"), "prefetch", 20), "ack_timeout_ms", ACK_TIMEOUT_MS);

@@ -13,8 +13,7 @@ use super::{TOKEN, active, await_active, database, ids, relay, stored};
 use crate::client::{ack, event, lines, task, tracked, with};
 use crate::support::port::{free_address, free_port};
 use crate::support::postgres::{Certificates, Postgres};
-use crate::support::program::find_or_skip;
-use crate::support::{self, DEADLINE, Options, Sse, wait_until};
+use crate::support::{self, DEADLINE, Options, Sse, require, wait_until};
 
 const MANUAL: &str = include_str!("../../../docs/guide/proxies.md");
 
@@ -41,8 +40,8 @@ pub struct Balancer {
 
 impl Balancer {
     /// Runs the recipe for two relays, without TLS and with the given replacements.
-    pub fn start(program: &str, relays: [SocketAddr; 2], changes: &[(&str, &str)]) -> Option<Self> {
-        let (mut command, files) = (Command::new(find_or_skip(program)?), Certificates::new()?);
+    pub fn start(program: &str, relays: [SocketAddr; 2], changes: &[(&str, &str)]) -> Self {
+        let (mut command, files) = (Command::new(require::program(program)), Certificates::new());
         let address = free_address();
         let (mut site, directory, path) = (recipe(program), files.path(""), files.path("site.conf"));
         let mut edits = vec![("10.0.0.1:8787", relays[0].to_string()), ("10.0.0.2:8787", relays[1].to_string())];
@@ -72,7 +71,7 @@ impl Balancer {
         let child = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let balancer = Self { child, files, address };
         wait_until("the balancer listens", || TcpStream::connect(address).is_ok());
-        Some(balancer)
+        balancer
     }
 }
 
@@ -129,13 +128,14 @@ impl Client {
 }
 
 fn expect_recipe_follows_the_lease(program: &str) {
-    let Some(postgres) = find_or_skip(program).and_then(|_| Postgres::start()) else { return };
+    require::program(program);
+    let postgres = Postgres::start();
     // A quiet stream ends soon, so that a missing task fails the test instead of hanging it.
     let configure = |options: &mut Options| _ = options.env("AEP_SESSION_IDLE_TIME", DEADLINE.as_secs());
     let mut first = active(&database(postgres.port), configure);
     let second = relay(&database(postgres.port), configure);
     // The standby is listed first, so it gets the activity events.
-    let balancer = Balancer::start(program, [second.address(), first.address()], &[]).unwrap();
+    let balancer = Balancer::start(program, [second.address(), first.address()], &[]);
     let client = Client::new(balancer.address, DEADLINE);
     let await_routing = || {
         let is_served = |_| client.get("/aep/api/stats").is_some_and(|response| response.status() == 200);
@@ -166,21 +166,24 @@ fn expect_recipe_follows_the_lease(program: &str) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_haproxy_recipe_sends_sessions_to_the_active_relay() {
     expect_recipe_follows_the_lease("haproxy");
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
     expect_recipe_follows_the_lease("nginx");
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn both_recipes_answer_503_with_retry_after_while_no_relay_is_active() {
     let relays = [(); 2].map(|()| relay(&database(free_port()), |_| {}));
     for program in ["haproxy", "nginx"] {
         let addresses = relays.each_ref().map(|server| server.address());
-        let Some(balancer) = Balancer::start(program, addresses, &[]) else { return };
+        let balancer = Balancer::start(program, addresses, &[]);
         if program == "haproxy" {
             let log = || fs::read_to_string(balancer.files.path("log")).unwrap();
             wait_until("both checks have failed", || log().contains("'aep_active' has no server available"));

@@ -39,8 +39,9 @@ fn remaining_seconds(server: &Server) -> f64 {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_standby_refuses_session_requests_and_serves_the_activity_relay() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let first = active(&database(postgres.port), |_| {});
     let standby = relay(&database(postgres.port), with_admin);
     first.enrol("s", tracked());
@@ -84,8 +85,9 @@ fn a_relay_on_sqlite_has_no_role() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn metrics_and_state_follow_a_handover() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let mut first = active(&database(postgres.port), with_admin);
     let second = relay(&database(postgres.port), with_admin);
     wait_until("both report the lease", || lease(&first)["role"] == "active" && remaining_seconds(&second) > 0.0);
@@ -113,8 +115,9 @@ fn metrics_and_state_follow_a_handover() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_relay_starts_as_a_standby_while_the_database_is_down() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     postgres.control("stop -D primary");
     let server = relay(&database(postgres.port), with_admin);
     wait_until("the error is reported", || lease(&server)["error"].is_string());
@@ -149,8 +152,9 @@ pub fn expect_no_start(settings: &[(&str, &str)], status: i32, reason: &str) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_refused_login_or_a_newer_schema_stops_startup() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     let expect = |url: &str, reason: &str| {
         expect_no_start(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", url)], 1, reason);
@@ -171,8 +175,9 @@ fn invalid_failover_settings_are_usage_errors() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn named_stores_in_one_database_have_their_own_lease_and_data() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let start = |store: &str| relay(&database(postgres.port), |options| _ = options.env("AEP_STORE_NAME", store));
     let mut relays = ["east", "west"].map(start);
     // The stores use the same session names and events, so their rows differ only in the store.

@@ -7,8 +7,7 @@ use super::roles::expect_no_start;
 use super::{TOKEN, active, await_active, await_log, database, relay};
 use crate::client::{Server, Stream, ack, nack, task, tracked, with};
 use crate::support::postgres::{Postgres, psql, url};
-use crate::support::program::find_or_skip;
-use crate::support::{Options, wait_until};
+use crate::support::{Options, require, wait_until};
 
 const MANUAL: &str = include_str!("../../../docs/reference/postgresql.md");
 
@@ -65,8 +64,9 @@ fn expect_tasks_survive_a_restart(start: impl Fn() -> Server) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_store_loads_although_its_queries_outlast_the_timeouts_of_the_role() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     let mut first = active(&url, |_| {});
     first.enrol("s", tracked());
@@ -95,8 +95,9 @@ fn a_store_loads_although_its_queries_outlast_the_timeouts_of_the_role() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn unusual_defaults_of_the_role_change_nothing() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     postgres.admin("postgres", "DROP DATABASE plain");
     postgres.admin("postgres", "CREATE DATABASE plain OWNER app ENCODING LATIN1 TEMPLATE template0");
     for setting in [
@@ -122,8 +123,9 @@ fn unusual_defaults_of_the_role_change_nothing() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_commit_succeeds_after_the_server_has_closed_the_idle_connection() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     postgres.admin("plain", "ALTER ROLE app SET idle_session_timeout = '500ms'");
     let server = active(&database(postgres.port), |_| {});
     server.enrol("s", tracked());
@@ -134,8 +136,9 @@ fn a_commit_succeeds_after_the_server_has_closed_the_idle_connection() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_least_privilege_recipe_works_and_check_config_finds_each_missing_step() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     postgres.admin("plain", "ALTER DATABASE plain OWNER TO admin; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
     let (url, owner) = (database(postgres.port), postgres.admin_url("plain"));
     let grant = || postgres.admin("plain", &manual_sql("ON ALL TABLES IN SCHEMA public"));
@@ -160,8 +163,10 @@ fn the_least_privilege_recipe_works_and_check_config_finds_each_missing_step() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and pgbouncer"]
 fn the_schema_recipe_keeps_every_table_out_of_public_also_through_pgbouncer() {
-    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    require::program("pgbouncer");
+    let mut postgres = Postgres::start();
     postgres.admin("plain", &manual_sql("CREATE SCHEMA"));
     let pooled = database(postgres.bouncer());
     expect_tasks_survive_a_restart(|| active(&pooled, |options| with_devices(options, &pooled)));
@@ -176,8 +181,9 @@ fn the_schema_recipe_keeps_every_table_out_of_public_also_through_pgbouncer() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn tables_of_another_program_matter_only_in_the_schema_of_the_relay() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     postgres.admin("plain", "CREATE TABLE account (); CREATE TABLE delivery_event ()");
     expect(&url, "check-config", 2, "table names that are already taken (account)");
@@ -191,8 +197,9 @@ fn tables_of_another_program_matter_only_in_the_schema_of_the_relay() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn hidden_system_catalogs_disable_only_the_checks_that_read_them() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     postgres.admin("plain", "REVOKE SELECT ON pg_roles, pg_database, pg_policy, pg_publication FROM PUBLIC");
     expect(&url, "check-config", 0, "");
@@ -205,8 +212,9 @@ fn hidden_system_catalogs_disable_only_the_checks_that_read_them() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn settings_that_cannot_work_stop_startup_and_check_config() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     expect(&url, "migrate", 0, "");
     for (change, undo, reason) in [
@@ -251,8 +259,9 @@ fn settings_that_cannot_work_stop_startup_and_check_config() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn an_account_command_upgrades_the_tables_although_it_cannot_see_other_connections() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     expect(&url, "account add ann", 0, "");
     let to_schema_2 = "DELETE FROM accounts_schema WHERE step = 3; ALTER TABLE credential DROP jwt_id;
@@ -265,8 +274,10 @@ fn an_account_command_upgrades_the_tables_although_it_cannot_see_other_connectio
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and pgbouncer"]
 fn a_pooler_may_share_a_single_connection_but_must_allow_transactions() {
-    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    require::program("pgbouncer");
+    let mut postgres = Postgres::start();
     postgres.admin("plain", "ALTER ROLE app CONNECTION LIMIT 1");
     let port = postgres.bouncer();
     await_active(&relay(&database(port), |_| {}));
@@ -278,8 +289,9 @@ fn a_pooler_may_share_a_single_connection_but_must_allow_transactions() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn settings_that_endanger_tasks_are_warnings() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     expect(&url, "migrate", 0, "");
     let quiet = String::from_utf8(run(&url, "check-config").stdout).unwrap();

@@ -9,8 +9,7 @@ use super::{EXPIRE_LEASES, active, await_active, await_end, await_log, database,
 use crate::client::{Server, Stream, ack, event, lines, nack, refused, task, task_with, tracked, with};
 use crate::leases::expect_attempt;
 use crate::support::postgres::{Postgres, psql, url};
-use crate::support::program::find_or_skip;
-use crate::support::{Http, Sse, request, wait_until};
+use crate::support::{Http, Sse, request, require, wait_until};
 
 fn worker(server: &Server, name: &str) -> Stream {
     Stream::with(server, &[("session_id", "queue"), ("worker_id", name)], &[])
@@ -57,8 +56,9 @@ fn expect_takeover(postgres: &Postgres, url: &str, mut first: Server, stop: impl
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn sigterm_hands_over_without_waiting_for_the_lease() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     expect_takeover(&postgres, &url, active(&url, |_| {}), |first, stream| {
         assert!(first.term().success());
@@ -68,8 +68,9 @@ fn sigterm_hands_over_without_waiting_for_the_lease() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn sigterm_hands_over_while_a_gradual_drain_continues() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     let first = active(&url, |options| _ = options.env("AEP_DRAIN_SPREAD", 600));
     let _consumers = [(); 4].map(|()| Sse::open(&first, "/stream"));
@@ -82,8 +83,9 @@ fn sigterm_hands_over_while_a_gradual_drain_continues() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_standby_takes_over_after_a_crash_when_the_lease_ends() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let url = database(postgres.port);
     expect_takeover(&postgres, &url, active(&url, |_| {}), |first, _| {
         first.kill();
@@ -96,8 +98,10 @@ fn a_standby_takes_over_after_a_crash_when_the_lease_ends() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and pgbouncer"]
 fn a_takeover_works_through_pgbouncer_and_leaves_no_session_state() {
-    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    require::program("pgbouncer");
+    let mut postgres = Postgres::start();
     let port = postgres.bouncer();
     let pooled = database(port);
     expect_takeover(&postgres, &pooled, active(&pooled, |_| {}), |first, _| {
@@ -121,8 +125,9 @@ fn begin_post(server: &Server, session: &str, events: &[Value]) -> Http {
 
 /// The paused relay's own clock says that its lease is valid, so only the database can stop its commits.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_paused_relay_cannot_commit_after_a_takeover() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let first = active(&database(postgres.port), |_| {});
     let second = relay(&database(postgres.port), |_| {});
     let tasks = [task(), task()];
@@ -145,8 +150,9 @@ fn a_paused_relay_cannot_commit_after_a_takeover() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_commit_that_arrives_after_a_takeover_is_not_applied() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let link = Link::to(postgres.port);
     let first = active(&database(link.port), |_| {});
     let second = relay(&database(postgres.port), |_| {});
@@ -165,8 +171,9 @@ fn a_commit_that_arrives_after_a_takeover_is_not_applied() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_relay_that_is_cut_off_ends_its_streams_and_later_becomes_active_again() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let link = Link::to(postgres.port);
     let server = active(&database(link.port), |options| _ = options.env("AEP_LEASE_TIME", 4));
     let tasks = [task(), task()];

@@ -41,7 +41,7 @@ fn expect_watchers_and_publishers_meet(program: &str, has_backup: bool) {
     let port = free_port();
     let start = |port: u16| Relay::start(|options| _ = options.token(TOKEN).env("AEP_PORT", port));
     let (mut first, second) = (start(port), start(0));
-    let Some(balancer) = Balancer::start(program, [first.address(), second.address()], &[]) else { return };
+    let balancer = Balancer::start(program, [first.address(), second.address()], &[]);
     let client = Client::new(balancer.address, DEADLINE);
     let publish = |session: &str, seq| client.post("/events", &support::event(session, seq).build()).is_some();
     let watchers = [&[][..], &["--ws"]].map(|flags| Watcher::start(&balancer, flags));
@@ -65,11 +65,13 @@ fn expect_watchers_and_publishers_meet(program: &str, has_backup: bool) {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn behind_haproxy_watchers_follow_the_publishers_to_the_backup_and_back() {
     expect_watchers_and_publishers_meet("haproxy", true);
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn behind_nginx_watchers_and_publishers_wait_for_the_first_relay() {
     expect_watchers_and_publishers_meet("nginx", false);
 }

@@ -13,8 +13,8 @@ use super::*;
 use proxy::Proxy;
 
 /// Creates a test database behind a proxy, with `time` as the query timeout.
-fn behind_proxy(time: Duration) -> Option<(TestDatabase, AccountsConfig, Proxy)> {
-    let db = TestDatabase::postgres()?;
+fn behind_proxy(time: Duration) -> (TestDatabase, AccountsConfig, Proxy) {
+    let db = TestDatabase::postgres();
     let url = db.config.database_url.clone().unwrap();
     let (before, rest) = url.split_once('@').expect("the URL should have the form postgres://USER@HOST:PORT/DATABASE");
     let (server, behind) = rest.split_once('/').unwrap();
@@ -22,7 +22,7 @@ fn behind_proxy(time: Duration) -> Option<(TestDatabase, AccountsConfig, Proxy)>
     let database_url = Some(format!("{before}@{}/{behind}", proxy.address));
     let limits = AccountsLimits { validation_time: time, ..AccountsLimits::default() };
     let config = AccountsConfig { database_url, limits, ..db.config.clone() };
-    Some((db, config, proxy))
+    (db, config, proxy)
 }
 
 const UNREACHABLE: AccountAnswer = AccountAnswer::Failed(AccountFault::Unreachable);
@@ -34,8 +34,9 @@ fn until_answered(running: &RunningAccounts) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_relay_starts_without_its_database_and_connects_later() {
-    let Some((db, config, proxy)) = behind_proxy(Duration::from_secs(5)) else { return };
+    let (db, config, proxy) = behind_proxy(Duration::from_secs(5));
     proxy.cut_and_reject();
     let running = RunningAccounts::of(&config);
     assert_eq!(running.ask(bearer("x")), UNREACHABLE);
@@ -47,8 +48,9 @@ fn a_relay_starts_without_its_database_and_connects_later() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_lost_idle_connection_is_reopened_without_an_error() {
-    let Some((db, config, proxy)) = behind_proxy(Duration::from_secs(5)) else { return };
+    let (db, config, proxy) = behind_proxy(Duration::from_secs(5));
     let running = RunningAccounts::of(&config);
     let ada = db.administer().add_account("ada").unwrap().unwrap();
     proxy.cut();
@@ -64,8 +66,9 @@ fn a_lost_idle_connection_is_reopened_without_an_error() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn queries_to_a_stalled_database_time_out() {
-    let Some((db, config, proxy)) = behind_proxy(Duration::from_millis(500)) else { return };
+    let (db, config, proxy) = behind_proxy(Duration::from_millis(500));
     let running = RunningAccounts::of(&config);
     let ada = db.administer().add_account("ada").unwrap().unwrap();
     until_answered(&running);
@@ -78,8 +81,9 @@ fn queries_to_a_stalled_database_time_out() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_slow_answer_that_comes_in_time_counts() {
-    let Some((_site, config, proxy)) = behind_proxy(Duration::from_secs(60)) else { return };
+    let (_site, config, proxy) = behind_proxy(Duration::from_secs(60));
     let running = RunningAccounts::of(&config);
     proxy.hold(false, true);
     assert!(running.handle.ask(CORE, 7, bearer("x")));

@@ -33,13 +33,13 @@ impl TestDatabase {
         Self { config, scratch, schema: None }
     }
 
-    /// Creates a schema in the database at `AEP_TEST_POSTGRES`. Returns `None` if that is unset.
-    fn postgres() -> Option<Self> {
-        let schema = ScratchSchema::new()?;
+    /// Creates a schema in the database at `AEP_TEST_POSTGRES`.
+    fn postgres() -> Self {
+        let schema = ScratchSchema::new();
         let mut db = Self::sqlite();
         db.config.database_url = Some(schema.url());
         db.schema = Some(schema);
-        Some(db)
+        db
     }
 
     /// Returns the settings with other limits.
@@ -73,8 +73,9 @@ macro_rules! on_every_database {
         }
         mod on_postgres {
             $(#[test]
+            #[ignore = "needs PostgreSQL"]
             fn $name() {
-                super::TestDatabase::postgres().iter().for_each(super::$name);
+                super::$name(&super::TestDatabase::postgres());
             })+
         }
     };

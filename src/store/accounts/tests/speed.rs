@@ -18,7 +18,7 @@ fn registrations_on_sqlite() {
 #[test]
 #[ignore = "a measurement"]
 fn registrations_on_postgres() {
-    TestDatabase::postgres().iter().for_each(measure);
+    measure(&TestDatabase::postgres());
 }
 
 /// Authenticates, validates and saves the presence of each device, 400 at a time.

@@ -29,13 +29,16 @@ fn install(project: &Path, relay: &Relay) {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
-    let Some(chromium) = Chromium::find() else { return };
+    let chromium = Chromium::find();
     let [tsc, vite] = ["axe/node_modules/.bin/tsc", "vite/node_modules/.bin/vite"]
         .map(|program| Path::new(ROOT).join("target/ci").join(program));
-    if !tsc.exists() || !vite.exists() {
-        return skip("TypeScript and Vite", "bash .ci/run axe");
-    }
+    require::present(
+        "TypeScript and Vite",
+        "bash .ci/run node_packages",
+        (tsc.exists() && vite.exists()).then_some(()),
+    );
     let (relay, project, address) = (Relay::plain(), scratch_directory("vite"), free_address());
     install(&project, &relay);
     expect_success(Command::new(tsc).current_dir(&project));

@@ -1,0 +1,94 @@
+//! Finds the programs and data that a test needs besides Rust.
+//!
+//! Such a test is marked `#[ignore = "needs …"]`, so that `cargo test` reports it as not run. These functions fail the
+//! test if something is missing. They also fail a test that lacks the mark, even on a machine that has everything.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const SEE_MANUAL: &str = "see docs/contributing/development.md";
+
+/// Returns the value in `found`, or fails the test with a message that names `what` it needs and the `remedy`.
+#[track_caller]
+pub fn present<T>(what: &str, remedy: &str, found: Option<T>) -> T {
+    let runs_ignored_tests = env::args().any(|argument| argument == "--ignored" || argument == "--include-ignored");
+    assert!(
+        runs_ignored_tests,
+        "plain `cargo test` must need only Rust: add #[ignore = \"needs {what}\"] to this test"
+    );
+    let Some(found) = found else { panic!("this test needs {what}: {remedy}") };
+    found
+}
+
+/// Searches `PATH` for a program, and then `/usr/sbin`, where Debian installs servers.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let directories = env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
+    directories.map(|directory| directory.join(name)).find(|file| file.is_file())
+}
+
+/// Returns the path of a program.
+#[track_caller]
+pub fn program(name: &str) -> PathBuf {
+    present(name, "install it from Debian or conda-forge, and put it on PATH", find_program(name))
+}
+
+/// Checks that all of these programs are installed.
+#[track_caller]
+pub fn programs(names: &[&str]) {
+    for name in names {
+        program(name);
+    }
+}
+
+/// Returns the value of the environment variable `name`, which says where `what` is.
+#[track_caller]
+pub fn variable(name: &str, what: &str) -> String {
+    present(what, &format!("set {name}; {SEE_MANUAL}"), setting(name))
+}
+
+/// Returns a Python interpreter that can import these modules: `AEP_PYTHON`, or else `python3`.
+#[track_caller]
+pub fn python(modules: &[&str]) -> PathBuf {
+    const FIND_MODULES: &str = "import sys, importlib.util as u; sys.exit(not all(map(u.find_spec, sys.argv[1:])))";
+    let python = PathBuf::from(setting("AEP_PYTHON").unwrap_or_else(|| "python3".to_owned()));
+    let output = Command::new(&python).args(["-c", FIND_MODULES]).args(modules).output();
+    let what = if modules.is_empty() { "Python".to_owned() } else { format!("Python with {}", modules.join(", ")) };
+    let remedy = "pip install --pre agenteventprotocol-sdk -r .ci/requirements.txt, and set AEP_PYTHON to that Python";
+    present(&what, remedy, output.is_ok_and(|output| output.status.success()).then_some(python))
+}
+
+/// Returns the directory of the reference relay's `server.cjs`.
+#[track_caller]
+pub fn reference_relay() -> PathBuf {
+    let directory = Path::new(ROOT).join("target/reference/tests/fixtures/relay");
+    let is_installed = directory.join("node_modules/ws").is_dir();
+    present("the reference relay", "run tests/reference/install", is_installed.then_some(directory))
+}
+
+/// Returns the path of a file or directory of the test data, such as `aep/downlevel.json`.
+#[track_caller]
+pub fn data_path(path: &str) -> PathBuf {
+    let root = setting("AEP_TEST_SHARED").map_or_else(|| Path::new(ROOT).join("../shared/data"), PathBuf::from);
+    let replacements =
+        [("aep", "AEP_TEST_DATA"), ("sessions", "AEP_TEST_SESSIONS"), ("aep-schemas", "AEP_TEST_SCHEMAS")];
+    let replaced = replacements.into_iter().find_map(|(directory, variable)| {
+        let rest = Path::new(path).strip_prefix(directory).ok()?;
+        Some(PathBuf::from(setting(variable)?).join(rest))
+    });
+    let file = replaced.unwrap_or_else(|| root.join(path));
+    let remedy = format!("{} does not exist; {SEE_MANUAL}", file.display());
+    present("test data", &remedy, file.exists().then_some(file))
+}
+
+/// Reads a file of the test data.
+#[track_caller]
+pub fn data(path: &str) -> String {
+    fs::read_to_string(data_path(path)).unwrap()
+}
+
+fn setting(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
