@@ -4,21 +4,25 @@
 musl=$(uname -m)-unknown-linux-musl
 
 build_release() {
+    steps packages
     cargo build --release --locked --quiet --bin aep-relay
 }
 
 # Whether admission or delivery has come to cost more instructions than perf/results/instructions.json allows.
 instruction_counts() {
+    steps build_release
     timeout 1200 perf/instructions
 }
 
 # Runs every feature and one wave of vanishing consumers, and checks the relay's resident and kernel memory.
 soak() {
+    steps python build_release
     timeout 300 "$AEP_PYTHON" perf/soak.py target/release/aep-relay --duration 40
 }
 
 # Checks the generated deployment files with the programs that read them.
 deployment_files() {
+    steps build_tests
     local files=$PWD/target/ci/deployment kind
     rm -rf "$files"
     mkdir -p "$files/checks"
@@ -47,6 +51,7 @@ proxies() {
 # Builds the musl binaries without optimisation, because only their behaviour is tested. As in a release, they have no
 # symbols or debug assertions, and abort on a panic.
 build_static() {
+    steps packages
     rustup target add "$musl"
     CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false CARGO_PROFILE_DEV_PANIC=abort \
         cargo build --locked --quiet --bin aep-relay --bin aep-load --target "$musl" \
@@ -55,10 +60,10 @@ build_static() {
 
 # Runs the wire protocol suites against the musl binary, then runs the binary in the container image.
 static_binary() {
+    steps build_static build_tests conda_programs
     local relay=target/$musl/debug/aep-relay image=target/ci/image container
-    AEP_TEST_RELAY=$PWD/$relay with_test_build 600 cargo test --all-features --test relay -- \
-        http:: sse:: websocket:: cores:: sockets::
-    AEP_TEST_RELAY=$PWD/$relay with_test_build 300 cargo test --all-features --test backpressure -- bursts::
+    AEP_TEST_RELAY=$PWD/$relay run_suite relay http:: sse:: websocket:: cores:: sockets::
+    AEP_TEST_RELAY=$PWD/$relay run_suite backpressure bursts::
 
     # The last stage of the Containerfile, which needs no other image.
     export STORAGE_DRIVER=vfs BUILDAH_ISOLATION=chroot
@@ -74,6 +79,7 @@ static_binary() {
 
 # Packs and checks a release of the unoptimised static binary.
 packaging() {
+    steps build_static cargo_deb
     .ci/package dev target/ci/dist "$(uname -m)"
     .ci/check-release target/ci/dist
 }
@@ -81,6 +87,7 @@ packaging() {
 # Checks that plain `cargo deb` packs the glibc binary. It uses that of the test build, and the files that `packaging`
 # generated, except the licences.
 glibc_package() {
+    steps build_tests packaging
     local package=target/ci/glibc.deb root=target/ci/glibc
     rm -rf "$root" target/kit/licenses
     cargo deb --no-build --profile dev --strip --fast --quiet --output "$package"

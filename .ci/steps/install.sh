@@ -15,8 +15,9 @@ qwen_code_version=0.24.4
 gemini_cli_version=0.72.0
 eventsource_version=4.1.1
 vite_version=8.4.6
-conda_packages=(firefox=157.0 geckodriver=0.37.1 caddy=2.11.2 traefik=3.7.1 oauth2-proxy=7.15.1 ntfy=2.21.0
-    actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0)
+conda_packages=(caddy=2.11.2 traefik=3.7.1 oauth2-proxy=7.15.1 ntfy=2.21.0
+    actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0 cargo-nextest=0.9.132)
+firefox_packages=(firefox=157.0 geckodriver=0.37.1)
 cargo_deb_version=3.8.0
 cargo_semver_checks_version=0.51.0
 
@@ -32,7 +33,6 @@ has() {
 toolchain() {
     has cargo || die "no cargo: a Rust toolchain is needed"
     cargo --version
-    cargo +nightly --version || die "no nightly toolchain: cargo fuzz needs one (rustup toolchain install nightly)"
 }
 
 packages() {
@@ -53,7 +53,7 @@ packages() {
     has nginx || missing+=(nginx-light)
     has haproxy || missing+=(haproxy)
     has pgbouncer || missing+=(pgbouncer)
-    has nats-server || missing+=(nats-server)
+    [ -x /usr/sbin/nats-server ] || missing+=(nats-server)
     has lintian || missing+=(lintian)
     has man || missing+=(man-db)
     has musl-gcc || missing+=(musl-tools)
@@ -71,16 +71,55 @@ packages() {
     chromium --version
 }
 
-# Installs the browsers, proxies and linters that Debian lacks, or has only in old versions.
+# conda_install NAME PACKAGE…: installs packages from conda-forge in target/ci/NAME.
+conda_install() {
+    has micromamba || die "no micromamba: it installs ${*:2} from conda-forge"
+    micromamba create --quiet --yes --prefix "$PWD/target/ci/$1" --channel conda-forge "${@:2}"
+}
+
+# Installs the proxies and tools that Debian lacks, or has only in old versions.
 conda_programs() {
-    local prefix=$PWD/target/ci/conda
-    has micromamba || die "no micromamba: it installs ${conda_packages[*]} from conda-forge"
-    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "${conda_packages[@]}"
-    export PATH=$prefix/bin:$PATH
-    caddy version
+    conda_install conda "${conda_packages[@]}"
+    export PATH=$PWD/target/ci/conda/bin:$PATH
+}
+
+# Unpacks the nats-server of Debian testing, because replicated streams need 2.12 or later. The separate package lists
+# keep testing out of the system's apt. The version cannot be pinned, because testing has only its latest one.
+new_nats() {
+    steps packages
+    local directory=$PWD/target/ci/nats mirror
+    local options=(-qq -o "Dir::Etc::SourceList=$directory/sources.list" -o Dir::Etc::SourceParts=-
+        -o "Dir::State::Lists=$directory/lists" -o "Dir::Cache=$directory" -o APT::Sandbox::User=root)
+    mirror=$(debian_mirror)
+    rm -rf "$directory"
+    mkdir -p "$directory/lists/partial"
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror testing main" >"$directory/sources.list"
+    apt-get "${options[@]}" update
+    (cd "$directory" && apt-get "${options[@]}" download nats-server && dpkg-deb --extract nats-server_*.deb .)
+    export PATH=$directory/usr/sbin:$PATH
+    "$directory/usr/sbin/nats-server" --version
+}
+
+# Prints the URL of the Debian mirror that this machine uses.
+debian_mirror() {
+    # shellcheck disable=SC2016 # apt expands the placeholder.
+    local query=(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian')
+    [ -n "$("${query[@]}")" ] || apt-get update -qq >&2
+    "${query[@]}" | sed -n 1p
+}
+
+reference_relay() {
+    steps python test_data
+    tests/reference/install
+}
+
+# Installs what the ignored tests need, except the real agents and Firefox.
+test_tools() {
+    steps packages test_data conda_programs new_nats python node_packages reference_relay
 }
 
 python() {
+    steps packages
     [ -x "$AEP_PYTHON" ] || python3 -m venv target/ci/venv
     "$AEP_PYTHON" -m pip install --quiet --disable-pip-version-check "agenteventprotocol-sdk==$sdk_version" \
         --requirement .ci/requirements.txt
@@ -88,7 +127,8 @@ python() {
 }
 
 # Installs the accessibility checker for the browser tests, and the JavaScript linter and type checker.
-axe() {
+node_packages() {
+    steps packages
     npm install --prefix target/ci/axe --silent --no-audit --no-fund "axe-core@$axe_version" \
         "eslint@$eslint_version" "typescript@$typescript_version" "@types/bun@$bun_types_version"
     [ -f "$AEP_AXE" ] || die "npm installed no $AEP_AXE"
@@ -102,6 +142,7 @@ axe() {
 
 # Installs the Codex CLI. Only its test runs it, in a network namespace that has nothing but loopback.
 codex() {
+    steps packages
     npm install --prefix target/ci/codex --silent --no-audit --no-fund "@openai/codex@$codex_version"
     AEP_CODEX=$(compgen -G "$PWD/target/ci/codex/node_modules/@openai/codex-linux-*/vendor/*/bin/codex")
     export AEP_CODEX
@@ -110,7 +151,7 @@ codex() {
 # Installs Qwen Code and Gemini CLI, with the newer Node.js that they need. They run only as Codex does.
 agents() {
     local prefix=$PWD/target/ci/agents
-    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$agents_node"
+    conda_install agents "$agents_node"
     PATH=$prefix/bin:$PATH npm install --global --prefix "$prefix" --silent --no-audit --no-fund \
         "@qwen-code/qwen-code@$qwen_code_version" "@google/gemini-cli@$gemini_cli_version"
 }

@@ -8,6 +8,7 @@ format() {
 
 # Scripts that predate these checks are exempt: see ruff.toml.
 lint_scripts() {
+    steps python node_packages
     "$AEP_PYTHON" -m ruff check --no-cache
     "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/*.py docs/examples/*.py
     local modules=$PWD/target/ci/axe/node_modules
@@ -25,11 +26,13 @@ lint_scripts() {
 }
 
 lint_ci() {
+    steps conda_programs
     actionlint
     grep -rlE '^#(!/usr/bin/env | shellcheck shell=)bash' .ci tests/reference | xargs shellcheck --external-sources
 }
 
 dependencies() {
+    steps conda_programs
     cargo deny --locked check licenses sources
     if [ "$CI_OFFLINE" = 1 ]; then
         skipped "security advisories, because their database is on GitHub (set CI_OFFLINE=0)"
@@ -39,6 +42,7 @@ dependencies() {
 }
 
 lint() {
+    steps packages
     cargo clippy --locked --no-default-features -- -D warnings
     # This covers the default features too, because the other features add no code to the relay.
     cargo clippy --all-targets --locked --all-features -- -D warnings
@@ -46,10 +50,12 @@ lint() {
 }
 
 macos() {
+    steps packages
     timeout 1200 .ci/platforms macos
 }
 
 compatibility() {
+    steps packages
     cargo_semver_checks
     timeout --foreground 5400 .ci/compatibility
 }

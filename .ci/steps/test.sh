@@ -2,9 +2,11 @@
 # The steps of .ci/run that run the test suites.
 
 newest_postgres=postgresql=18.6
+agent_names='Codex|Qwen Code|Gemini CLI'
 
 # Starts a temporary PostgreSQL server on loopback for the store tests. The server refuses to run as root.
 postgres() {
+    steps packages
     local port
     postgres_bin=$(compgen -G '/usr/lib/postgresql/*/bin' | sort -V | tail -n 1)
     postgres_home=$(mktemp -d /tmp/aep-postgres.XXXXXX)
@@ -29,69 +31,132 @@ stop_postgres() {
     rm -rf "$postgres_home"
 }
 
-# with_test_build ARGUMENT…: runs `timeout ARGUMENT…` with the test build's settings. Without them, `cargo test`
-# would build the relay and its tests again.
+# with_test_build ARGUMENT…: runs `timeout ARGUMENT…` with the test build's settings. Without them, Cargo would build
+# the relay and its tests again.
 with_test_build() {
-    RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/optimise-relay timeout "$@"
+    RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/optimise-relay timeout --foreground "$@"
+}
+
+# marked REASON: prints a nextest filter for the tests whose #[ignore] reason contains this regular expression.
+marked() {
+    local names
+    names=$(grep -rhPzo --include='*.rs' --exclude-dir=target \
+        "ignore = \"[^\"]*($1)[^\"]*\"\)?\]\s*(#\[.*\]\s*)*fn \K\w+" src perf tests | tr '\0' '|') ||
+        die "no test is ignored for the reason $1"
+    echo "test(/(^|::)(${names%|})$/)"
+}
+
+# nextest FILTER ARGUMENT…: runs the tests that match a nextest filter, each in its own process. It omits measurements,
+# and the tests of unpublished data if that is absent. It fails if no test matches.
+nextest() {
+    local omitted='a measurement'
+    [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || omitted+='|unpublished'
+    with_test_build 3600 cargo nextest run --locked --filterset "($1) and not $(marked "$omitted")" "${@:2}"
+}
+
+# run_suite SUITE [NAME…]: runs the tests of a suite whose names contain a NAME, whether or not they are ignored.
+run_suite() {
+    nextest 'all()' --run-ignored all --test "$1" -- "${@:2}"
 }
 
 build_tests() {
-    with_test_build --foreground 2700 cargo test --all-features --locked --no-run --quiet
+    steps packages
+    with_test_build 2700 cargo test --locked --no-run --quiet
 }
 
+# The README's test command.
 tests() {
-    with_test_build 2700 cargo test --all-features
+    steps build_tests
+    with_test_build 1200 cargo test
+}
+
+# Fails if `cargo run` cannot use the build of `cargo test`, which happens if a dev-dependency enables a feature of a
+# crate that the relay uses.
+shared_build() {
+    steps build_tests
+    local rebuilt
+    rebuilt=$(with_test_build 1200 cargo build --locked --quiet --message-format json |
+        jq --raw-output 'select(.fresh == false) | .target.name')
+    [ -z "$rebuilt" ] || die "cargo run and cargo test build these crates differently: $rebuilt"
+}
+
+every_seed() {
+    steps build_tests
+    AEP_SIMULATION_SEED=all with_test_build 3600 cargo test --lib --quiet simulation::
+}
+
+# Runs the tests that `cargo test` ignores, except those that have a step in the extended part.
+ignored_tests() {
+    steps test_tools postgres build_tests
+    [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || skipped "the tests that need unpublished data"
+    nextest "not $(marked "$agent_names|Firefox|--features load")" --run-ignored only
+}
+
+real_agents() {
+    steps test_tools codex agents build_tests
+    nextest "$(marked "$agent_names")" --run-ignored only --test-threads "$(nproc)"
+}
+
+firefox_tests() {
+    steps conda_programs build_tests
+    conda_install firefox "${firefox_packages[@]}"
+    PATH=$PWD/target/ci/firefox/bin:$PATH nextest "$(marked Firefox)" --run-ignored only
+}
+
+# Tests the benchmarks' baseline servers and chart tool.
+baselines() {
+    steps packages conda_programs
+    nextest "kind(bin) or $(marked '--features load')" --features load --bin aep-chart --test aep_load
 }
 
 # Repeats the engine suite without io_uring, and the wire suites over TLS. The skipped tests expect an http:// startup
 # line.
 other_transports() {
-    TEST_IO_URING=off with_test_build 300 cargo test --all-features --test engine
-    TEST_TLS=1 with_test_build 600 cargo test --all-features --test relay -- \
+    steps conda_programs build_tests
+    TEST_IO_URING=off run_suite engine
+    TEST_TLS=1 run_suite relay \
         http:: http_framing:: sse:: websocket:: websocket_messages:: drain:: slow_consumers:: --skip boot_line --skip ipv6
-    TEST_TLS=1 with_test_build 300 cargo test --all-features --test backpressure -- bursts::
-    TEST_TLS=1 with_test_build 300 cargo test --all-features --test sessions -- delivery:: streams::
-    TEST_TLS=1 with_test_build 300 cargo test --all-features --test devices -- calls:: updates::
+    TEST_TLS=1 run_suite backpressure bursts::
+    TEST_TLS=1 run_suite sessions delivery:: streams::
+    TEST_TLS=1 run_suite devices calls:: updates::
 }
 
-# Repeats the conformance and SDK tests on relays that start with thousands of stored sessions.
+# Repeats the conformance and SDK tests on relays that start with thousands of stored sessions. The tests of a suite
+# run in one process, so that they create those sessions only once.
 stored_history() {
-    TEST_HISTORY=1 with_test_build 600 cargo test --all-features --test relay -- conformance:: conformance_rules::
-    TEST_HISTORY=1 with_test_build 600 cargo test --all-features --test interop -- python::
+    steps test_data python build_tests
+    TEST_HISTORY=1 with_test_build 600 cargo test --test relay -- --include-ignored conformance:: conformance_rules::
+    TEST_HISTORY=1 with_test_build 600 cargo test --test interop -- --include-ignored python::
 }
 
 fallbacks() {
+    steps build_tests
     with_test_build 600 .ci/platforms fallbacks
+}
+
+# Repeats the cluster suite on Debian's own nats-server. Debian 12 has 2.9.10, the oldest that the relay supports.
+old_nats() {
+    steps test_tools build_tests
+    /usr/sbin/nats-server --version
+    PATH=/usr/sbin:$PATH nextest "not $(marked 'nats-server 2.12')" --run-ignored only --test cluster
 }
 
 # Repeats the tests of database settings on a PostgreSQL that has transaction_timeout. The server's user must be able to
 # read the programs, so they are installed outside the repository.
-new_postgres() (
-    prefix=$(mktemp -d /tmp/aep-postgresql.XXXXXX)
-    trap 'rm -rf "$prefix"' EXIT
-    chmod 755 "$prefix"
-    micromamba create --quiet --yes --prefix "$prefix/env" --channel conda-forge "$newest_postgres"
-    AEP_TEST_POSTGRES_BIN=$prefix/env/bin with_test_build 600 cargo test --all-features --test sessions -- \
-        failover::settings failover::commits
-)
-
-# The tests that need a small disk to fill.
-full_disk() (
-    disk=$PWD/target/ci/disk
-    mkdir -p "$disk"
-    mount -t tmpfs -o size=40m tmpfs "$disk"
-    trap 'umount "$disk"' EXIT
-    for test in a_full_disk filled_its_disk; do
-        TMPDIR=$disk with_test_build 300 cargo test --all-features --lib -- --ignored "$test" |
-            tee target/ci/full_disk.log
-        grep -q "1 passed" target/ci/full_disk.log || die "not exactly one test matches $test"
-    done
-)
-
-build_fuzz() {
-    .ci/fuzz build
+new_postgres() {
+    steps conda_programs build_tests
+    (
+        prefix=$(mktemp -d /tmp/aep-postgresql.XXXXXX)
+        trap 'rm -rf "$prefix"' EXIT
+        chmod 755 "$prefix"
+        micromamba create --quiet --yes --prefix "$prefix/env" --channel conda-forge "$newest_postgres"
+        AEP_TEST_POSTGRES_BIN=$prefix/env/bin run_suite sessions failover::settings failover::commits
+    )
 }
 
 fuzz() {
+    steps packages
+    cargo +nightly --version || die "no nightly toolchain: cargo fuzz needs one (rustup toolchain install nightly)"
+    .ci/fuzz build
     basename --suffix=.rs tests/fuzz/fuzz_targets/*.rs | xargs --max-args=1 --max-procs="$(nproc)" .ci/fuzz run
 }
