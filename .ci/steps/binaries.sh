@@ -94,5 +94,5 @@ glibc_package() {
     lintian --allow-root --fail-on error,warning --suppress-tags initial-upload-closes-no-bugs "$package"
     dpkg-deb --extract "$package" "$root"
     "$root/usr/bin/aep-relay" --version
-    [ ! -e "$root/usr/bin/aep-load" ] || die "the package has aep-load, which its documented recipe does not build"
+    [ ! -e "$root/usr/bin/aep-load" ] || die "the package has aep-load, which belongs only in the static package"
 }

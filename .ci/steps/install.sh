@@ -46,6 +46,7 @@ packages() {
     has promtool || missing+=(prometheus)
     has ip || missing+=(iproute2)
     has git || missing+=(git)
+    has ps || missing+=(procps)
     has jq || missing+=(jq)
     has xz || missing+=(xz-utils)
     has npm || missing+=(npm)
@@ -106,6 +107,10 @@ debian_mirror() {
     local query=(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian')
     [ -n "$("${query[@]}")" ] || apt-get update -qq >&2
     "${query[@]}" | sed -n 1p
+}
+
+install_firefox() {
+    conda_install firefox "${firefox_packages[@]}"
 }
 
 reference_relay() {

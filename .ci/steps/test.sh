@@ -51,7 +51,8 @@ marked() {
 nextest() {
     local omitted='a measurement'
     [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || omitted+='|unpublished'
-    with_test_build 3600 cargo nextest run --locked --filterset "($1) and not $(marked "$omitted")" "${@:2}"
+    omitted=$(marked "$omitted")
+    with_test_build 3600 cargo nextest run --locked --filterset "($1) and not $omitted" "${@:2}"
 }
 
 # run_suite SUITE [NAME…]: runs the tests of a suite whose names contain a NAME, whether or not they are ignored.
@@ -71,7 +72,7 @@ tests() {
 }
 
 # Fails if `cargo run` cannot use the build of `cargo test`, which happens if a dev-dependency enables a feature of a
-# crate that the relay uses.
+# crate that the relay uses. For that reason, Cargo.lock holds criterion's dependency `half` at 2.4.1.
 shared_build() {
     steps build_tests
     local rebuilt
@@ -89,24 +90,31 @@ every_seed() {
 ignored_tests() {
     steps test_tools postgres build_tests
     [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || skipped "the tests that need unpublished data"
-    nextest "not $(marked "$agent_names|Firefox|--features load")" --run-ignored only
+    local matching
+    matching=$(marked "$agent_names|Firefox|--features load")
+    nextest "not $matching" --run-ignored only
 }
 
 real_agents() {
     steps test_tools codex agents build_tests
-    nextest "$(marked "$agent_names")" --run-ignored only --test-threads "$(nproc)"
+    local matching
+    matching=$(marked "$agent_names")
+    nextest "$matching" --run-ignored only --test-threads "$(nproc)"
 }
 
 firefox_tests() {
-    steps conda_programs build_tests
-    conda_install firefox "${firefox_packages[@]}"
-    PATH=$PWD/target/ci/firefox/bin:$PATH nextest "$(marked Firefox)" --run-ignored only
+    steps conda_programs install_firefox build_tests
+    local matching
+    matching=$(marked Firefox)
+    PATH=$PWD/target/ci/firefox/bin:$PATH nextest "$matching" --run-ignored only
 }
 
 # Tests the benchmarks' baseline servers and chart tool.
 baselines() {
     steps packages conda_programs
-    nextest "kind(bin) or $(marked '--features load')" --features load --bin aep-chart --test aep_load
+    local matching
+    matching=$(marked '--features load')
+    nextest "kind(bin) or $matching" --features load --bin aep-chart --test aep_load
 }
 
 # Repeats the engine suite without io_uring, and the wire suites over TLS. The skipped tests expect an http:// startup
@@ -138,7 +146,9 @@ fallbacks() {
 old_nats() {
     steps test_tools build_tests
     /usr/sbin/nats-server --version
-    PATH=/usr/sbin:$PATH nextest "not $(marked 'nats-server 2.12')" --run-ignored only --test cluster
+    local matching
+    matching=$(marked 'nats-server 2.12')
+    PATH=/usr/sbin:$PATH nextest "not $matching" --run-ignored only --test cluster
 }
 
 # Repeats the tests of database settings on a PostgreSQL that has transaction_timeout. The server's user must be able to

@@ -17,7 +17,7 @@ pub fn start(port: u16) -> (Relay, SocketAddr) {
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn an_operator_sees_who_is_behind_and_sends_them_away() {
     let program = Chromium::find();
     let (mut relay, admin) = start(0);
@@ -101,7 +101,7 @@ fn disconnect_buttons_do_not_move_under_the_pointer() {
 }
 
 #[test]
-#[ignore = "needs Chromium and PostgreSQL"]
+#[ignore = "needs Chromium, axe-core and PostgreSQL"]
 fn the_page_shows_the_role_before_and_after_a_takeover() {
     let program = Chromium::find();
     let database = postgres::Postgres::start();

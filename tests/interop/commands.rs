@@ -42,7 +42,7 @@ impl Cli {
 }
 
 #[test]
-#[ignore = "needs Python with jsonschema"]
+#[ignore = "needs Python and test data"]
 fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
     let relay = Relay::start(|options| {
         options.token("sesame");
@@ -187,7 +187,7 @@ impl Demo {
 }
 
 #[test]
-#[ignore = "needs Python with jsonschema"]
+#[ignore = "needs Python and test data"]
 fn the_demo_agents_react_to_commands_and_match_the_schemas() {
     let mut demos = [
         ("respond --subject=ID --option=allow", ["tool.completed", "run.finished"]),

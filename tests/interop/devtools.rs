@@ -232,8 +232,8 @@ impl Page {
 
                 let found = self.evaluate(
                     "axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations
-                           .filter(({ impact }) => impact === 'serious' || impact === 'critical')
-                           .map(({ id, nodes }) => `${id}: ${nodes.map(({ target }) => target)}`))",
+                       .filter(({ impact }) => impact === 'serious' || impact === 'critical')
+                       .map(({ id, nodes }) => `${id}: ${nodes.map(({ target }) => target)}`))",
                 );
                 assert_eq!(found, json!([]), "{name}, {width} pixels, {scheme}");
             }

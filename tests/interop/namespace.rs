@@ -11,7 +11,9 @@ use crate::support::{require, subprocess};
 
 /// Runs `body` in a child process with a new network namespace. This must be the test's last statement.
 pub fn run(body: fn()) {
-    let wrapper = |flags: &'static str| ["unshare", flags, "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"];
+    let wrapper = |flags: &'static str| {
+        ["unshare", flags, "sh", "-c", r#"ip link set lo up && AEP_TEST_ISOLATED=1 exec "$@""#, "sh"]
+    };
     let works = |flags: &&'static str| {
         let output = Command::new("env").args(wrapper(flags)).arg("true").output();
         output.is_ok_and(|output| output.status.success())
@@ -23,7 +25,7 @@ pub fn run(body: fn()) {
 }
 
 pub fn assert_isolated() {
-    assert!(subprocess::is_child(), "an agent must not run outside a network namespace");
+    assert!(std::env::var_os("AEP_TEST_ISOLATED").is_some(), "an agent must not run outside a network namespace");
     assert_eq!(fs::read_to_string("/proc/net/route").unwrap().lines().skip(1).count(), 0, "there is a route out");
 }
 

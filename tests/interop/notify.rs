@@ -49,7 +49,7 @@ impl Notify {
 
     /// Stops the command as a service manager does.
     fn stop(mut self) {
-        assert!(Command::new("kill").arg(self.child.id().to_string()).status().unwrap().success());
+        crate::support::program::signal(self.child.id(), "TERM");
         assert_eq!(self.child.wait().unwrap().code(), Some(143));
     }
 }

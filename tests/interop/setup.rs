@@ -374,6 +374,7 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
     let machine = Machine::new();
     let _relay = machine.start_relay(&machine.set_up(&[&format!("--hook-flags={PATIENT}")]));
@@ -392,7 +393,7 @@ fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
 
 /// Returns a command that runs `aep-relay` in a pseudo-terminal.
 pub fn in_terminal(home: &Home, arguments: &str) -> Command {
-    let mut script = home.command("script");
+    let mut script = home.command(crate::support::require::program("script"));
     script.env("PROGRAM", env!("CARGO_BIN_EXE_aep-relay"));
     script.args(["--quiet", "--return", "--command", &format!("\"$PROGRAM\" {arguments}"), "/dev/null"]);
     script

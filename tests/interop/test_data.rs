@@ -148,3 +148,13 @@ fn missing_data_fails_the_test() {
 fn a_missing_program_fails_the_test() {
     subprocess::expect_failure("this test needs absent-program", || _ = require::program("absent-program"));
 }
+
+#[test]
+fn a_test_that_needs_an_installed_program_fails_unless_it_is_ignored() {
+    if subprocess::is_child() {
+        return require::programs(&["sh"]);
+    }
+    // The wrapper keeps the program, `--exact` and the name, and drops any `--include-ignored`.
+    let output = subprocess::command(&["sh", "-c", r#"exec "$0" "$1" "$2""#]).env_remove("TEST_TLS").output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(r#"add #[ignore = "needs sh"]"#), "{output:?}");
+}

@@ -91,7 +91,7 @@ fn obey(agent: &mut Ws, run: &Run, seq: u64) -> Value {
 }
 
 #[test]
-#[ignore = "needs Chromium and curl"]
+#[ignore = "needs Chromium, axe-core and curl"]
 fn a_person_watches_from_the_first_event_to_a_command() {
     let program = Chromium::find();
     let mut relay = Relay::start(|options| {

@@ -1,4 +1,4 @@
-//! Checks that a type with `&mut self` methods has private fields.
+//! Checks that a type has private fields if its module, or a child of that, gives it `&mut self` methods.
 
 use std::collections::BTreeMap;
 

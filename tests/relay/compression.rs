@@ -184,9 +184,18 @@ fn real_events_published_singly_shrink_to_a_fifth_with_one_compressor_per_framin
 }
 
 #[test]
-#[ignore = "needs openssl"]
 fn short_writes_long_events_replays_and_shutdown_lose_nothing() {
-    for (mode, tls) in [("on", false), ("off", false), ("on", true), ("off", true)] {
+    check_short_writes(false);
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn short_writes_long_events_replays_and_shutdown_lose_nothing_over_tls() {
+    check_short_writes(true);
+}
+
+fn check_short_writes(tls: bool) {
+    for mode in ["on", "off"] {
         let mut relay = relay(|options| {
             options.env("AEP_IO_URING", mode);
             if tls {

@@ -183,14 +183,14 @@ proptest! {
     }
 
     #[test]
-#[ignore = "needs node"]
+    #[ignore = "needs node"]
     fn the_watch_page_understands_every_notation(times in times()) {
         let epochs = ["2", "2.7", "\"2\"", "\"2.7\"", "20e-1"].iter().cycle();
         let events = times.iter().zip(epochs).map(|((time, _), epoch)| {
             event("s", 1).field("time", &serde_json::json!(time).to_string()).field("epoch", epoch).build()
         });
         let parsed = parsed_by_the_page(&events.collect::<Vec<_>>());
-            assert_eq!(parsed, times.iter().map(|(_, ms)| (*ms, 2)).collect::<Vec<_>>(), "{times:?}");
+        assert_eq!(parsed, times.iter().map(|(_, ms)| (*ms, 2)).collect::<Vec<_>>(), "{times:?}");
     }
 
     #[test]

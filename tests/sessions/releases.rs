@@ -93,7 +93,7 @@ fn check_walkthrough(commit: &str, page: &str) {
 }
 
 #[test]
-#[ignore = "needs the Git history"]
+#[ignore = "needs the Git history, bash and curl"]
 fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
     std::thread::scope(|scope| {
         RELEASES.iter().for_each(|(commit, page, _)| _ = scope.spawn(|| check_walkthrough(commit, page)));
@@ -131,7 +131,8 @@ fn check_workers(commits: &[&str]) {
         let worker = released_worker(commit);
         fleet.spawn(&[&worker]);
     }
-    let page = released(commits[0], "docs/sessions.md");
+    let (commit, page, _) = RELEASES.into_iter().find(|(commit, ..)| *commit == commits[0]).unwrap();
+    let page = released(commit, page);
     let producer = blocks(&page, "sh").find(|block| block.contains("session_id=boss")).unwrap();
     let outcome: Value = serde_json::from_str(&run(producer, &fleet.server)).unwrap();
     assert_eq!(outcome, json!({"accepted": 2, "rejected": 0, "errors": []}));

@@ -72,9 +72,13 @@ fn check_version_survives_a_restart(configure: impl Fn(&mut Options)) {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL"]
-fn a_sessions_version_survives_a_restart_on_both_databases() {
+fn a_sessions_version_survives_a_restart_on_sqlite() {
     check_version_survives_a_restart(|_| {});
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_sessions_version_survives_a_restart_on_postgresql() {
     let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain?sslmode=disable");
     check_version_survives_a_restart(|options| {

@@ -13,12 +13,11 @@ const SEE_MANUAL: &str = "see docs/contributing/development.md";
 /// Returns the value in `found`, or fails the test with a message that names `what` it needs and the `remedy`.
 #[track_caller]
 pub fn present<T>(what: &str, remedy: &str, found: Option<T>) -> T {
-    let runs_ignored_tests = env::args().any(|argument| argument == "--ignored" || argument == "--include-ignored");
-    assert!(
-        runs_ignored_tests,
-        "plain `cargo test` must need only Rust: add #[ignore = \"needs {what}\"] to this test"
-    );
     let Some(found) = found else { panic!("this test needs {what}: {remedy}") };
+    let runs_ignored_tests = env::args().any(|argument| argument == "--ignored" || argument == "--include-ignored");
+    // With `TEST_TLS`, every test needs a certificate.
+    let is_allowed = runs_ignored_tests || env::var_os("TEST_TLS").is_some();
+    assert!(is_allowed, "plain `cargo test` must need only Rust: add #[ignore = \"needs {what}\"] to this test");
     found
 }
 

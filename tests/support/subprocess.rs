@@ -16,7 +16,8 @@ pub fn command(wrapper: &[&str]) -> Command {
     assert!(!is_child(), "the child process must not start the test again");
     let mut command = Command::new("env");
     command.args(wrapper).arg(env::current_exe().unwrap());
-    command.args(["--exact", thread::current().name().unwrap(), "--include-ignored"]);
+    command.args(["--exact", thread::current().name().unwrap()]);
+    command.args(env::args().filter(|argument| argument == "--ignored" || argument == "--include-ignored"));
     command.env(CHILD_VARIABLE, "1");
     command
 }

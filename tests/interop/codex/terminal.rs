@@ -13,19 +13,20 @@ use crate::notify::{Notify, Ntfy};
 use crate::support::free_address;
 
 #[test]
-#[ignore = "needs Codex"]
+#[ignore = "needs Codex and network namespaces"]
 fn the_daemon_of_the_real_codex_waits_only_while_its_user_is_away() {
     run_in_network_namespace(presence_inside_the_network_namespace);
 }
 
 #[test]
-#[ignore = "needs Codex"]
+#[ignore = "needs Codex, ntfy and network namespaces"]
 fn the_real_codex_rings_for_its_own_question_and_a_usage_limit_but_not_for_an_automatic_review() {
+    crate::support::require::program("ntfy");
     run_in_network_namespace(notifications_inside_the_network_namespace);
 }
 
 #[test]
-#[ignore = "needs Codex"]
+#[ignore = "needs Codex and network namespaces"]
 fn the_real_codex_exec_waits_for_an_answer_although_its_user_has_just_typed() {
     run_in_network_namespace(exec_inside_the_network_namespace);
 }
@@ -128,8 +129,8 @@ fn start(config: &str, arguments: &str) -> (TerminalAgent, ScriptedModel) {
     // A request without tools asks for the session's title.
     let model = ScriptedModel::start(|request| {
         let title = json!([{"type": "output_text", "text": r#"{"title":"Test"}"#}]);
-        let require_tools = request["tools"].as_array().is_some_and(|tools| !tools.is_empty());
-        (!require_tools).then(|| output(&json!({"type": "message", "role": "assistant", "content": title})))
+        let has_tools = request["tools"].as_array().is_some_and(|tools| !tools.is_empty());
+        (!has_tools).then(|| output(&json!({"type": "message", "role": "assistant", "content": title})))
     });
     let program = std::env::var("AEP_CODEX").unwrap();
     let codex = TerminalAgent::start("codex", AWAY, &format!("'{program}' {arguments}"), |home| {

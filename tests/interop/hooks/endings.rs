@@ -58,6 +58,7 @@ fn closing_the_terminal_ends_a_waiting_question_all_runs_and_the_session() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn a_session_in_the_daemon_of_codex_ends_only_if_it_asks_and_no_terminal_is_left() {
     let setup = Setup::new("codex");
     let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -78,6 +79,7 @@ fn a_session_in_the_daemon_of_codex_ends_only_if_it_asks_and_no_terminal_is_left
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn only_the_agent_is_monitored_and_not_a_wrapper_with_a_similar_path() {
     let setup = Setup::new("codex");
     for (program, monitors) in
@@ -90,6 +92,7 @@ fn only_the_agent_is_monitored_and_not_a_wrapper_with_a_similar_path() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn the_first_session_after_a_reboot_ends_the_sessions_from_before_it() {
     let setup = Setup::new("claude-code");
     let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
@@ -139,6 +142,7 @@ fn a_state_file_of_the_previous_release_keeps_its_position_and_its_run() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn a_monitor_that_has_outlived_an_upgrade_leaves_the_newer_state_unchanged() {
     let setup = Setup::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");

@@ -37,6 +37,7 @@ fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn the_user_of_the_daemon_of_codex_can_return_in_a_new_terminal() {
     let setup = Setup::new("codex");
     let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -49,6 +50,7 @@ fn the_user_of_the_daemon_of_codex_can_return_in_a_new_terminal() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
     let setup = Setup::new("codex");
     let arguments = AgentInput::TerminalWith("'fix the exec call'");
@@ -61,6 +63,7 @@ fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
     let setup = Setup::new("codex");
     for (program, input) in [("codex", AgentInput::Elsewhere), ("unknown", AgentInput::Terminal)] {
@@ -71,6 +74,7 @@ fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
     let setup = Setup::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -81,6 +85,7 @@ fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
     let setup = Setup::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -95,6 +100,7 @@ fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
 }
 
 #[test]
+#[ignore = "needs bash, script, setsid and ps"]
 fn a_question_of_an_absent_user_survives_a_long_outage_of_the_relay() {
     let mut setup = Setup::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");

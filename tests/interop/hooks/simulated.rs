@@ -33,6 +33,7 @@ pub(super) struct SimulatedHook(PathBuf);
 impl SimulatedAgent {
     /// Starts the agent `program`. `variables` are assignments for the shell that runs each hook.
     pub(super) fn start(setup: &Setup, program: &str, input: &AgentInput, variables: &str) -> Self {
+        crate::support::require::programs(&["bash", "script", "setsid", "ps"]);
         let directory = scratch_directory("agent");
         fs::create_dir_all(directory.join(program).parent().unwrap()).unwrap();
         symlink("/bin/bash", directory.join(program)).unwrap();

@@ -63,7 +63,7 @@ fn start(uses_tls: bool, settings: &[(&str, &str)]) -> Relay {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy and openssl"]
+#[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn both_versions_give_the_clients_address_with_and_without_tls() {
     require_tools();
     let versions = ["send-proxy check", "send-proxy-v2 proxy-v2-options crc32c check"];
@@ -86,7 +86,7 @@ fn both_versions_give_the_clients_address_with_and_without_tls() {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy and openssl"]
+#[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn unexpected_header_is_refused_and_the_log_names_the_setting() {
     require_tools();
     let untrusted = [SETTINGS[0], ("AEP_TRUSTED_PROXIES", "127.0.0.9")];

@@ -5,7 +5,7 @@ use crate::devtools::Page;
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
     let program = Chromium::find();
     let mut demo = Relay::start(|options| {

@@ -126,7 +126,7 @@ fn checkouts_with_one_name_show_their_machine_and_branch() {
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
     let program = Chromium::find();
     let relay = Relay::plain();

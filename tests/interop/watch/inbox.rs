@@ -19,7 +19,7 @@ fn request(page: &mut Page, text: &str, minutes: u32) -> Value {
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));

@@ -149,7 +149,7 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
 }
 
 #[test]
-#[ignore = "needs Chromium, Python and test data"]
+#[ignore = "needs Chromium, axe-core, Python and test data"]
 fn forms_text_answers_and_commands_match_the_schemas() {
     let (relay, mut page) = open();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
@@ -274,7 +274,7 @@ fn a_question_that_cannot_be_answered_says_why() {
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     let (relay, mut page) = open();
     let args = json!({"tool": {"name": "Write"}, "args": {"file_path": "deploy.sh", "content": "set -e\nrm -rf /srv"}});

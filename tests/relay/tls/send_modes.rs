@@ -5,9 +5,18 @@ use std::time::Duration;
 use crate::support::*;
 
 #[test]
-#[ignore = "needs openssl"]
 fn short_writes_and_resets_lose_nothing_for_other_consumers() {
-    for (mode, tls) in [("on", false), ("off", false), ("on", true), ("off", true)] {
+    check_short_writes(false);
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn short_writes_and_resets_lose_nothing_for_other_consumers_over_tls() {
+    check_short_writes(true);
+}
+
+fn check_short_writes(tls: bool) {
+    for mode in ["on", "off"] {
         let relay = Relay::start(|options| {
             options.env("AEP_IO_URING", mode).env("AEP_CORES", 1);
             if tls {

@@ -166,19 +166,19 @@ fn expect_recipe_follows_the_lease(program: &str) {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL and haproxy"]
 fn the_haproxy_recipe_sends_sessions_to_the_active_relay() {
     expect_recipe_follows_the_lease("haproxy");
 }
 
 #[test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL and nginx"]
 fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
     expect_recipe_follows_the_lease("nginx");
 }
 
 #[test]
-#[ignore = "needs haproxy"]
+#[ignore = "needs haproxy, nginx and openssl"]
 fn both_recipes_answer_503_with_retry_after_while_no_relay_is_active() {
     let relays = [(); 2].map(|()| relay(&database(free_port()), |_| {}));
     for program in ["haproxy", "nginx"] {

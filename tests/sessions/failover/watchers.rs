@@ -65,13 +65,13 @@ fn expect_watchers_and_publishers_meet(program: &str, has_backup: bool) {
 }
 
 #[test]
-#[ignore = "needs haproxy"]
+#[ignore = "needs haproxy and openssl"]
 fn behind_haproxy_watchers_follow_the_publishers_to_the_backup_and_back() {
     expect_watchers_and_publishers_meet("haproxy", true);
 }
 
 #[test]
-#[ignore = "needs nginx"]
+#[ignore = "needs nginx and openssl"]
 fn behind_nginx_watchers_and_publishers_wait_for_the_first_relay() {
     expect_watchers_and_publishers_meet("nginx", false);
 }

@@ -89,6 +89,8 @@ impl Proxy {
         // Only Linux can shut down a listener. On other systems, new connections are accepted and closed.
         if SockRef::from(&acceptor.listener).shutdown(Shutdown::Both).is_ok() {
             acceptor.thread.join().unwrap();
+        } else {
+            *self.acceptor.lock().unwrap() = Some(acceptor);
         }
     }
 

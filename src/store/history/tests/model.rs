@@ -168,7 +168,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-#[ignore = "slow"]
+    #[ignore = "slow"]
     fn queries_return_what_was_committed_and_not_removed(
         steps in prop::collection::vec((0..50_u8, 0..NAMES.len() + 4, 0..420_i64, any::<[u8; 6]>()), 1..300),
     ) {

@@ -54,7 +54,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
-#[ignore = "slow"]
+    #[ignore = "slow"]
     fn only_heavy_principals_lose_events_and_every_loss_is_reported(
         steps in prop::collection::vec((0..40_u8, 0..SESSIONS.len(), 1..40_000_usize), 400..500),
     ) {

@@ -29,7 +29,7 @@ fn install(project: &Path, relay: &Relay) {
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium, npm, TypeScript and Vite"]
 fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
     let chromium = Chromium::find();
     let [tsc, vite] = ["axe/node_modules/.bin/tsc", "vite/node_modules/.bin/vite"]
