@@ -43,6 +43,8 @@ pub(super) struct PayloadLimits {
     probed: AtomicUsize,
     /// Whether NATS has closed a connection for an oversized message since the last probe.
     was_exceeded: AtomicBool,
+    /// Whether the last refresh lowered the limit. A message sent just before that can still have exceeded it.
+    was_lowered: AtomicBool,
     /// Notified when a limit may have changed.
     pub(super) stale: Notify,
 }
@@ -50,12 +52,17 @@ pub(super) struct PayloadLimits {
 impl PayloadLimits {
     /// Asks NATS for the limit. If that fails, the caller's own attempt to connect reports why.
     pub(super) async fn probe(settings: &ClusterSettings, login: &NatsLogin) -> Self {
+        Self::new(probe_any(settings, login).await.unwrap_or(usize::MAX))
+    }
+
+    fn new(login_bytes_max: usize) -> Self {
         Self {
-            login: AtomicUsize::new(probe_any(settings, login).await.unwrap_or(usize::MAX)),
+            login: AtomicUsize::new(login_bytes_max),
             stream: AtomicUsize::new(usize::MAX),
             connections: AtomicUsize::new(0),
             probed: AtomicUsize::new(1),
             was_exceeded: AtomicBool::new(false),
+            was_lowered: AtomicBool::new(false),
             stale: Notify::new(),
         }
     }
@@ -90,12 +97,20 @@ impl PayloadLimits {
             return;
         }
         let was_exceeded = self.was_exceeded.swap(false, Relaxed);
-        match probe_any(settings, login).await {
-            Some(bytes) => self.login.store(bytes, Relaxed),
+        self.update(probe_any(settings, login).await, was_exceeded, current);
+    }
+
+    /// Applies the result of a probe, which is `None` if NATS did not answer.
+    fn update(&self, probed_bytes: Option<usize>, was_exceeded: bool, current: usize) {
+        let was_lowered = self.was_lowered.swap(false, Relaxed);
+        let bytes = match probed_bytes {
+            Some(bytes) => bytes,
             // The account may allow no further connection. Halving reaches a size that NATS accepts.
-            None if was_exceeded => self.login.store((current / 2).max(GUESS_BYTES_MIN), Relaxed),
-            None => {}
-        }
+            None if was_exceeded && !was_lowered => (current / 2).max(GUESS_BYTES_MIN),
+            None => return,
+        };
+        self.login.store(bytes, Relaxed);
+        self.was_lowered.store(bytes < current, Relaxed);
     }
 }
 
@@ -204,4 +219,23 @@ async fn read_line<S: AsyncRead + Unpin>(socket: &mut BufReader<S>) -> ProbeResu
 fn parse_info(line: &str) -> ProbeResult<ServerGreeting> {
     let mut json = line.strip_prefix("INFO ").ok_or("the server does not speak NATS")?.trim().as_bytes().to_vec();
     Ok(simd_json::from_slice(&mut json)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_sent_before_the_limit_was_lowered_does_not_lower_it_again() {
+        for probed_bytes in [Some(1 << 19), None] {
+            let limits = PayloadLimits::new(1 << 20);
+            limits.update(probed_bytes, true, limits.bytes_max());
+            limits.update(None, true, limits.bytes_max());
+            assert_eq!(limits.bytes_max(), 1 << 19);
+
+            // This connection began with the lower limit, so that limit is still too high.
+            limits.update(None, true, limits.bytes_max());
+            assert_eq!(limits.bytes_max(), 1 << 18);
+        }
+    }
 }
