@@ -19,7 +19,8 @@ fn the_rate_of_a_server_with_a_fixed_service_time_is_found_within_ten_percent() 
     assert_eq!(report["bottleneck"], "server", "{report:#}");
     let steps = report["steps"].as_array().unwrap();
     assert_eq!(stderr.lines().count(), steps.len(), "each step is shown as it ends: {stderr}");
-    let last = steps.last().unwrap();
+    // The search can end with a failed attempt to confirm a higher load.
+    let last = steps.iter().rfind(|step| step["load"] == report["figures"]["capacity_events_per_s"]).unwrap();
     assert!(last["confirms"] == true && last["miss"].is_null() && figure(&report, "measured_s") >= 8.0, "{report:#}");
     let html = std::fs::read_to_string(&page).unwrap();
     std::fs::remove_file(&page).unwrap();
