@@ -43,7 +43,7 @@ pub(super) struct PayloadLimits {
     probed: AtomicUsize,
     /// Whether NATS has closed a connection for an oversized message since the last probe.
     was_exceeded: AtomicBool,
-    /// Whether the last refresh lowered the limit. A message sent just before that can still have exceeded it.
+    /// Whether the last probe measured a lower limit. A message sent just before that can still have exceeded it.
     was_lowered: AtomicBool,
     /// Notified when a limit may have changed.
     pub(super) stale: Notify,
@@ -110,7 +110,7 @@ impl PayloadLimits {
             None => return,
         };
         self.login.store(bytes, Relaxed);
-        self.was_lowered.store(bytes < current, Relaxed);
+        self.was_lowered.store(probed_bytes.is_some() && bytes < current, Relaxed);
     }
 }
 
@@ -226,16 +226,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_sent_before_the_limit_was_lowered_does_not_lower_it_again() {
-        for probed_bytes in [Some(1 << 19), None] {
-            let limits = PayloadLimits::new(1 << 20);
-            limits.update(probed_bytes, true, limits.bytes_max());
+    fn only_the_first_refusal_after_a_measured_lower_limit_does_not_halve_it() {
+        let limits = PayloadLimits::new(1 << 20);
+        limits.update(Some(1 << 19), false, limits.bytes_max());
+        for expected in [1 << 19, 1 << 18, 1 << 17] {
             limits.update(None, true, limits.bytes_max());
-            assert_eq!(limits.bytes_max(), 1 << 19);
-
-            // This connection began with the lower limit, so that limit is still too high.
-            limits.update(None, true, limits.bytes_max());
-            assert_eq!(limits.bytes_max(), 1 << 18);
+            assert_eq!(limits.bytes_max(), expected);
         }
     }
 }
