@@ -224,3 +224,43 @@ fn a_hook_that_hangs_delays_neither_the_events_nor_the_questions_of_another_sess
     let is_lock = |file: fs::DirEntry| file.path().extension().is_some_and(|name| name == "sender");
     wait_until("no session's lock file is left", || !fs::read_dir(&directory).unwrap().flatten().any(is_lock));
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_confirmed_question_stays_open_while_a_later_event_of_its_session_hangs() {
+    let setup = Setup::new("codex");
+    let (proxy, stalled) = Proxy::stalling(&setup, "tool.requested");
+    let mut questions = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.requested"}"#)]);
+
+    // The hook is stopped, as on a busy machine, from before the confirmation until the later event hangs.
+    setup.relay.signal("STOP");
+    let waiting = setup.start(&permission("ls"), &[&proxy.flag]);
+    stop_with_queued_question(&setup, &waiting);
+    setup.relay.signal("CONT");
+    let question = questions.message().json();
+    let later = setup.start(&call(0), &[&proxy.flag, "--timeout=10m"]);
+    let release = stalled.recv_timeout(DEADLINE).unwrap();
+    program::signal(waiting.0.id(), "CONT");
+
+    // This outlasts the hook's timeout, `PATIENT`.
+    std::thread::sleep(std::time::Duration::from_secs(16));
+    drop((release, stalled));
+    assert_eq!(later.finish(), ["", ""]);
+    setup.answer(&question, &json!({"option": "allow"}));
+    assert_eq!(waiting.output()["decision"]["behavior"], "allow");
+}
+
+/// Stops a hook once it has queued its question, at a moment when it does not hold the session's state file.
+fn stop_with_queued_question(setup: &Setup, hook: &Hook) {
+    let state_file = || {
+        let files = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).ok()?;
+        let has_question = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|state| state.contains("Queued"));
+        files.map(|file| file.unwrap().path()).find(has_question)
+    };
+    wait_until("the question is queued", || state_file().is_some());
+    let state = fs::File::open(state_file().unwrap()).unwrap();
+    state.lock().unwrap();
+    program::signal(hook.0.id(), "STOP");
+    let status = format!("/proc/{}/status", hook.0.id());
+    wait_until("the hook has stopped", || fs::read_to_string(&status).unwrap().contains("(stopped)"));
+}

@@ -272,8 +272,7 @@ fn wait_for_answer(
             Some(OpenQuestion { stage: QuestionStage::Published, .. }) => {
                 if let Some(notify) = on_published.take() {
                     drop(session);
-                    // The listener is the sender until the relay has confirmed the question.
-                    drop(files.backlog().sender(&files.session)?);
+                    drop(files.backlog().confirmation(id)?);
                     notify();
                 }
             }
