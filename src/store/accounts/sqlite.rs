@@ -20,8 +20,9 @@ impl SqliteEngine {
         let open = || {
             let connection = Connection::open(path)?;
             connection.busy_timeout(BUSY_TIMEOUT)?;
+            enable_wal(&connection)?;
             // Only macOS needs `fullfsync`: its plain fsync leaves data in the drive's cache.
-            connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;")?;
+            connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;")?;
             connection.set_prepared_statement_cache_capacity(64);
             Ok(Self(connection))
         };
@@ -80,6 +81,19 @@ impl SqlEngine for SqliteEngine {
             return Err(SqlError::Unreachable("another process is using the database".to_owned()));
         }
         Ok(())
+    }
+}
+
+/// Switches a new file to write-ahead logging. SQLite ignores the busy timeout for that, because it upgrades a read
+/// transaction. If another process is making the same switch, an empty write transaction waits for it.
+fn enable_wal(connection: &Connection) -> Result<()> {
+    const SWITCH: &str = "PRAGMA journal_mode = WAL";
+    match connection.execute_batch(SWITCH) {
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
+            connection.execute_batch("BEGIN IMMEDIATE; ROLLBACK")?;
+            connection.execute_batch(SWITCH)
+        }
+        result => result,
     }
 }
 

@@ -103,3 +103,17 @@ fn no_error_has_the_password_in_it() {
         assert!(!format!("{error} {error:?} {config:?}").contains("geheim"), "{error}");
     }
 }
+
+#[test]
+fn opening_a_new_sqlite_file_waits_for_the_process_that_is_creating_it() {
+    let db = TestDatabase::sqlite();
+    std::fs::create_dir_all(db.scratch.path()).unwrap();
+    let creator = rusqlite::Connection::open(db.config.file()).unwrap();
+    creator.execute_batch("BEGIN IMMEDIATE").unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| drop(db.administer()));
+        std::thread::sleep(Duration::from_millis(200));
+        creator.execute_batch("ROLLBACK").unwrap();
+    });
+    assert_eq!(db.count("SELECT count(*) FROM pragma_journal_mode WHERE journal_mode = 'wal'"), 1);
+}
