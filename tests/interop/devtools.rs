@@ -25,8 +25,10 @@ pub struct Page {
     socket: WebSocket<TcpStream>,
     session: Value,
     calls: u64,
-    /// The number of documents that have finished loading.
-    loads: u64,
+    /// The number of top-level documents that have started loading.
+    documents: u64,
+    /// Whether the latest of them has finished loading.
+    is_loaded: bool,
     complaints: Vec<String>,
     _browser: Chromium,
 }
@@ -44,8 +46,15 @@ impl Page {
         let stream = TcpStream::connect(("127.0.0.1", port)).expect("DevTools listen");
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let (socket, _) = tungstenite::client(format!("ws://127.0.0.1:{port}{path}"), stream).expect("DevTools answer");
-        let mut page =
-            Self { socket, session: Value::Null, calls: 0, loads: 0, complaints: Vec::new(), _browser: browser };
+        let mut page = Self {
+            socket,
+            session: Value::Null,
+            calls: 0,
+            documents: 0,
+            is_loaded: false,
+            complaints: Vec::new(),
+            _browser: browser,
+        };
         page.open_tab(url);
         page
     }
@@ -87,13 +96,24 @@ impl Page {
                 assert!(said["error"].is_null(), "{method}: {said}");
                 return said["result"].take();
             }
-            self.loads += u64::from(said["method"] == "Page.loadEventFired");
+            self.track_loading(&said);
             let complaints =
                 ["Runtime.consoleAPICalled", "Runtime.exceptionThrown", "Log.entryAdded", "Audits.issueAdded"];
             if complaints.iter().any(|event| said["method"] == *event) {
                 self.complaints.push(said["params"].to_string());
             }
         }
+    }
+
+    fn track_loading(&mut self, event: &Value) {
+        if event["sessionId"] != self.session {
+            return;
+        }
+        if event["method"] == "Page.frameNavigated" && event["params"]["frame"]["parentId"].is_null() {
+            self.documents += 1;
+            self.is_loaded = false;
+        }
+        self.is_loaded |= event["method"] == "Page.loadEventFired";
     }
 
     /// Loads another address in this tab. Accepts the self-signed certificates of the tests' proxies.
@@ -111,11 +131,13 @@ impl Page {
     /// Calls a method that navigates, and waits until the new document has loaded.
     #[track_caller]
     fn replace_document(&mut self, method: &str, parameters: Value) {
-        let before = self.loads;
+        // The round trip reads the events of the current document, which could be mistaken for those of the new one.
+        self.evaluate("0");
+        let before = self.documents;
         self.call(method, parameters);
         wait_within(PATIENCE, "the new document loads", || {
             self.call("Browser.getVersion", json!({}));
-            self.loads > before
+            self.documents > before && self.is_loaded
         });
     }
 

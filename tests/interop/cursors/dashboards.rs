@@ -85,7 +85,6 @@ fn the_manuals_dashboards_survive_a_cut_a_restart_a_stall_and_a_crash() {
     check_all_faults(|sites| {
         let mut page = Page::open(&chromium, &sites[0].relay, "about:blank");
         page.visit(&serve_dashboards(sites));
-        page.wait("the page has all its frames", "document.readyState !== 'loading'");
         move || views("Chromium", page.evaluate(READ_DASHBOARDS)).collect()
     });
 }
