@@ -46,6 +46,7 @@ mod promtool;
 mod proxies;
 mod python;
 mod reference;
+mod runner;
 mod schemas;
 #[cfg(feature = "client")]
 mod setup;
