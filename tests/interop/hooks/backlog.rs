@@ -234,7 +234,7 @@ fn a_confirmed_question_stays_open_while_a_later_event_of_its_session_hangs() {
 
     // The hook is stopped, as on a busy machine, from before the confirmation until the later event hangs.
     setup.relay.signal("STOP");
-    let waiting = setup.start(&permission("ls"), &[&proxy.flag]);
+    let waiting = setup.start(&permission("ls"), &[&proxy.flag, "--timeout=15s"]);
     stop_with_queued_question(&setup, &waiting);
     setup.relay.signal("CONT");
     let question = questions.message().json();
@@ -242,7 +242,7 @@ fn a_confirmed_question_stays_open_while_a_later_event_of_its_session_hangs() {
     let release = stalled.recv_timeout(DEADLINE).unwrap();
     program::signal(waiting.0.id(), "CONT");
 
-    // This outlasts the hook's timeout, `PATIENT`.
+    // This outlasts the first hook's timeout.
     std::thread::sleep(std::time::Duration::from_secs(16));
     drop((release, stalled));
     assert_eq!(later.finish(), ["", ""]);

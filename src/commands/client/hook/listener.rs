@@ -188,8 +188,7 @@ impl AnswerListener<'_> {
         let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
         let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(id)?.event.clone())).collect();
         let published = self.update_questions(&mut session, accepts_answers);
-        let _unconfirmed: Vec<_> =
-            published.iter().map(|id| files.backlog().confirmation(id)).collect::<io::Result<_>>()?;
+        let _unconfirmed: Vec<_> = published.iter().map(|id| files.lock_confirmation(id)).collect::<io::Result<_>>()?;
         while let Some(command) = self.commands.pop_front() {
             events.extend(self.handle(&mut session, &command));
         }

@@ -272,7 +272,7 @@ fn wait_for_answer(
             Some(OpenQuestion { stage: QuestionStage::Published, .. }) => {
                 if let Some(notify) = on_published.take() {
                     drop(session);
-                    drop(files.backlog().confirmation(id)?);
+                    drop(files.lock_confirmation(id)?);
                     notify();
                 }
             }

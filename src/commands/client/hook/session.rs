@@ -49,7 +49,7 @@ pub(super) struct SessionFiles {
     pub(super) key: String,
 }
 
-/// Shows that a hook is waiting for an answer, until it is dropped or the process is killed.
+/// Shows that a process waits for an answer or a confirmation, until it is dropped or the process is killed.
 pub(super) struct WaitingMark {
     path: PathBuf,
     _lock: File,
@@ -110,6 +110,12 @@ impl SessionFiles {
     pub(super) fn mark_waiting(&self, question: &str) -> io::Result<WaitingMark> {
         let path = self.path(question);
         Ok(WaitingMark { _lock: files::lock(&path)?, path })
+    }
+
+    /// Takes the lock that the listener holds until the relay has confirmed a new question. The question's hook takes
+    /// it to wait for that confirmation.
+    pub(super) fn lock_confirmation(&self, question: &str) -> io::Result<WaitingMark> {
+        self.mark_waiting(&format!("{question}.confirmation"))
     }
 
     /// Returns whether the hook that asked `question` is still running. Removes the file that a killed hook has left.

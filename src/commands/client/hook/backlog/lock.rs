@@ -56,12 +56,6 @@ impl EventBacklog {
         SendingLock::wait(session, self.sender_path(session))
     }
 
-    /// Takes the lock that the listener holds until the relay has confirmed a new question. The session's sender
-    /// lock cannot show that, because a later event may be holding it.
-    pub(in crate::commands::client::hook) fn confirmation(&self, question: &str) -> io::Result<impl Drop + use<>> {
-        self.sender(question)
-    }
-
     /// Returns `None` if another process is sending the session's events.
     pub(super) fn try_sender(&self, session: &str) -> io::Result<Option<SendingLock>> {
         SendingLock::take(session, self.sender_path(session), files::try_lock)
