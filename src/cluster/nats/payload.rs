@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_refusal_after_a_measured_lower_limit_does_not_halve_it() {
+    fn refusals_halve_the_limit_except_the_first_after_a_probe_lowered_it() {
         let limits = PayloadLimits::new(1 << 20);
         limits.update(Some(1 << 19), false, limits.bytes_max());
         for expected in [1 << 19, 1 << 18, 1 << 17] {
