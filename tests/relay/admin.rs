@@ -271,9 +271,7 @@ fn tail_continues_after_the_process_was_paused() {
     let watched = Watched::start(|_| {});
     let mut tail = watched.stream("/tail");
     assert_eq!(tail.comment(), "open");
-    watched.relay.signal("STOP");
-    let stat = format!("/proc/{}/stat", watched.relay.pid());
-    wait_until("the relay is stopped", || std::fs::read_to_string(&stat).unwrap().contains(") T "));
+    program::stop(watched.relay.pid());
     watched.relay.signal("CONT");
     watched.relay.publish(&[event("later", 0).build()]);
     assert_eq!(tail.message().json()["session"], "later");

@@ -22,9 +22,7 @@ fn relay() -> Relay {
 /// Stops the relay, acts, and lets it go on once every limit is over. What `act` has sent over the loopback is with the
 /// kernel when the write returns.
 fn while_stopped(relay: &Relay, act: impl FnOnce()) {
-    relay.signal("STOP");
-    let state = || std::fs::read_to_string(format!("/proc/{}/stat", relay.pid())).unwrap();
-    wait_until("the relay is stopped", || state().rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')));
+    program::stop(relay.pid());
     act();
     thread::sleep(STOP);
     relay.signal("CONT");

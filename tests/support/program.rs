@@ -46,3 +46,11 @@ pub fn signal(pid: u32, name: &str) {
     let status = Command::new("sh").arg("-c").arg(format!("kill -{name} {pid}")).status();
     assert!(status.expect("a shell").success(), "the signal could not be sent");
 }
+
+/// Sends SIGSTOP, and waits until the process has stopped.
+#[track_caller]
+pub fn stop(pid: u32) {
+    signal(pid, "STOP");
+    let status = || std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    super::wait_until("the process has stopped", || status().contains("(stopped)"));
+}

@@ -260,7 +260,5 @@ fn stop_with_queued_question(setup: &Setup, hook: &Hook) {
     wait_until("the question is queued", || state_file().is_some());
     let state = fs::File::open(state_file().unwrap()).unwrap();
     state.lock().unwrap();
-    program::signal(hook.0.id(), "STOP");
-    let status = format!("/proc/{}/status", hook.0.id());
-    wait_until("the hook has stopped", || fs::read_to_string(&status).unwrap().contains("(stopped)"));
+    program::stop(hook.0.id());
 }
