@@ -113,7 +113,7 @@ impl SessionFiles {
     }
 
     /// Takes the lock that the listener holds until the relay has confirmed a new question. The question's hook takes
-    /// it to wait for that confirmation.
+    /// it to wait for that confirmation. The sender lock cannot serve, because a later event may hold it.
     pub(super) fn lock_confirmation(&self, question: &str) -> io::Result<WaitingMark> {
         self.mark_waiting(&format!("{question}.confirmation"))
     }
