@@ -123,6 +123,23 @@ impl ClaimTable {
         from.copied().take_while(move |holder| holder.0 == instance)
     }
 
+    /// Returns whether `holder` and another connection both have a regular claim on `session`, or on any session.
+    pub(super) fn is_contested(&self, holder: ClaimHolder, session: Option<&str>) -> bool {
+        let has_rival = |session: &str| {
+            let mut others = self.by_session.get(session).into_iter().flatten().filter(|other| **other != holder);
+            self.is_regular(holder, session) && others.any(|other| self.is_regular(*other, session))
+        };
+        let Some(held) = self.by_holder.get(&holder) else { return false };
+        match session {
+            Some(session) => has_rival(session),
+            None => held.sessions.ages_from(0).any(|(_, session)| has_rival(session)),
+        }
+    }
+
+    fn is_regular(&self, holder: ClaimHolder, session: &str) -> bool {
+        self.by_holder.get(&holder).is_some_and(|held| held.sessions.get(session) == Some(&false))
+    }
+
     /// Returns the connections of a client that have claims.
     pub(super) fn holders_of(&self, client: &ClientTag) -> impl Iterator<Item = ClaimHolder> {
         self.by_client.get(client.key()).into_iter().flatten().copied()

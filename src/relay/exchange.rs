@@ -167,6 +167,7 @@ impl Relay {
             RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
             RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
             RelayNotice::Probe(conn) => self.probe_claimant(out, conn),
+            RelayNotice::Contest(conn) => self.contest_claimant(out, conn),
             RelayNotice::Arrival(arrival) => self.reader.on_arrival(out.now(), from, arrival),
         }
     }

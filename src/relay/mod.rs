@@ -37,6 +37,7 @@ pub(crate) mod party;
 pub(crate) mod reader;
 pub(crate) mod replay;
 pub mod shared;
+mod siblings;
 #[cfg(test)]
 mod simulation;
 pub(crate) mod stream;

@@ -172,3 +172,10 @@ fn a_dead_connection_gives_way_to_its_successor_on_another_relay() {
     crate::support::silence::expect_dead_claimants_to_give_way(&old, &new);
     assert_eq!([&old, &new].map(|relay| relay.metric("cluster_rejected", "")), [0, 0]);
 }
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_socket_that_does_not_read_keeps_its_commands_beside_a_sibling_on_another_relay() {
+    let nats = Nats::start();
+    crate::support::silence::expect_siblings_to_keep_their_claims(&nats.relay(), &nats.relay());
+}

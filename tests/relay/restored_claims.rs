@@ -132,3 +132,9 @@ fn claims_survive_a_restart_with_a_snapshot_and_another_core_count() {
     await_roster(&mut sender, &[("coder", "s")]);
     expect_routed(&mut sender, "s", &mut coder);
 }
+
+#[test]
+fn a_socket_that_does_not_read_keeps_its_commands_beside_a_sibling() {
+    let relay = start(4);
+    silence::expect_siblings_to_keep_their_claims(&relay, &relay);
+}

@@ -1,4 +1,4 @@
-//! Scenarios in which an agent's connection dies without a notice. They run on one relay and across a cluster.
+//! Scenarios in which an agent's connection dies or stops reading. They run on one relay and across a cluster.
 
 use serde_json::Value;
 
@@ -21,6 +21,11 @@ fn entries(client: &mut Ws, session: &str) -> Vec<Value> {
 /// Returns the agents that claim a session.
 fn claimants(client: &mut Ws, session: &str) -> Vec<String> {
     entries(client, session).iter().map(|entry| entry["agent"].as_str().unwrap().to_owned()).collect()
+}
+
+fn await_only_claimant_with_control(client: &mut Ws, session: &str) {
+    let has_moved = || matches!(&entries(client, session)[..], [only] if only["control"].is_object());
+    wait_until("the new connection has the claim", has_moved);
 }
 
 /// Connects agents to `old`, lets them fall silent, and connects their successors to `new`. Each case has its own
@@ -49,10 +54,7 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
     let mut reader = claim(new, "reader", CONTROL, "busy");
 
     // Only the new connection of the waiting agent declares commands.
-    wait_until(
-        "the waiting agent has its claim back",
-        || matches!(&entries(&mut sender, "waiting")[..], [only] if only["control"].is_object()),
-    );
+    await_only_claimant_with_control(&mut sender, "waiting");
     expect_routed(&mut sender, "waiting", &mut waiting);
     let successors = [
         ("publishing", "second", &mut publishing),
@@ -73,4 +75,37 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
     drop(reader);
     wait_until("the rival has left", || claimants(&mut sender, "busy") == ["busy"]);
     expect_routed(&mut sender, "busy", &mut busy);
+}
+
+/// Connects clients that have a WebSocket per session to `old` and `new`. No socket reads until a probe has timed out.
+pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
+    let mut sender = Ws::hello(new, "consumer", "page");
+    let mut claim_and_wait = |relay, name, session| {
+        let agent = claim(relay, name, CONTROL, session);
+        wait_until("the session is claimed", || !claimants(&mut sender, session).is_empty());
+        (session, agent)
+    };
+    let mut sockets = [
+        claim_and_wait(old, "fleet", "first"),
+        claim_and_wait(old, "fleet", "second"),
+        claim_and_wait(new, "fleet", "third"),
+        claim_and_wait(old, "batch", "long"),
+    ];
+    drop(claim_and_wait(new, "batch", "short"));
+
+    // This client has really reconnected, although it begins with a new session. Its probe times out last.
+    let mut dead = claim(old, "moved", "{}", "continued");
+    dead.text(event("waiting", 0).build());
+    dead.sync();
+    let (_, mut successor) = claim_and_wait(new, "moved", "fresh");
+    successor.text(event("continued", 1).build());
+    successor.sync();
+    for session in ["continued", "waiting"] {
+        await_only_claimant_with_control(&mut sender, session);
+        expect_routed(&mut sender, session, &mut successor);
+    }
+
+    for (session, socket) in &mut sockets {
+        expect_routed(&mut sender, session, socket);
+    }
 }

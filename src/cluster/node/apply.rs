@@ -113,7 +113,7 @@ impl ClusterNode {
             }
             ClusterNote::Beat { id, lag_ms, probe, .. } => {
                 view.members.on_beat(from, &id, lag_ms);
-                self.probe_own(probe.into_iter());
+                self.probe_own(probe.into_iter(), None);
             }
             ClusterNote::Announced { after } if after >= view.first => view.members.on_announced(from),
             ClusterNote::Gone { instance } => {

@@ -52,19 +52,26 @@ impl ClusterNode {
         if let Some(client) = &client {
             self.context.shared.counts.lapsed_claims.forget(client, session);
         }
-        if self.view.claims.begin(holder, session, (members, client), restored) {
+        if self.view.claims.begin(holder, session, (members, client.clone()), restored) {
+            // This relay's cores count their own claims.
+            if let Some(client) = client.filter(|_| !restored && holder.0 != self.context.instance) {
+                self.context.shared.counts.claims.increment(&client);
+            }
             let own = self.view.claims.holders_on(self.context.instance, session);
-            self.probe_own(own.filter(|other| *other != holder));
+            self.probe_own(own.filter(|other| *other != holder), Some(session));
         }
     }
 
-    /// Has the first few of these claimants checked for life, if they are connected to this relay.
-    pub(super) fn probe_own(&self, holders: impl Iterator<Item = ClaimHolder>) {
-        for (_, conn) in holders.filter(|(relay, _)| *relay == self.context.instance).take(PROBED_CLAIMANTS_MAX) {
-            let (core, conn) = conn.parts();
+    /// Has the first few of these claimants checked for life, if they are connected to this relay. `session` is the
+    /// one in question, if that is known.
+    pub(super) fn probe_own(&self, holders: impl Iterator<Item = ClaimHolder>, session: Option<&str>) {
+        for holder in holders.filter(|(relay, _)| *relay == self.context.instance).take(PROBED_CLAIMANTS_MAX) {
+            let (core, conn) = holder.1.parts();
+            let is_contested = self.view.claims.is_contested(holder, session);
+            let probe = if is_contested { RelayNotice::Contest } else { RelayNotice::Probe };
             // Any writer of the stream can name a core.
             if usize::from(core.0) < self.context.shared.owners.cores() {
-                self.context.post(core, RelayNotice::Probe(conn));
+                self.context.post(core, probe(conn));
             }
         }
     }

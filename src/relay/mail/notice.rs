@@ -15,8 +15,10 @@ pub enum RelayNotice {
     Cluster(ClusterMail),
     /// To a connection's core: the client's earlier connection has ended with these claims.
     ClaimsLapsed(ClaimOffer),
-    /// To a connection's core: another connection competes for its commands, so check that it is alive.
+    /// To a connection's core: another connection may have replaced it, so check that it is alive.
     Probe(ConnId),
+    /// Like `Probe`, for a connection with a session that another connection claims too.
+    Contest(ConnId),
     /// Owner → core: the owner's newest arrival number, in reply to `OwnerInput::ReportArrival`.
     Arrival(u64),
     /// A message from the history thread.
@@ -41,6 +43,7 @@ impl RelayNotice {
             Self::Cluster(_)
             | Self::ClaimsLapsed(_)
             | Self::Probe(_)
+            | Self::Contest(_)
             | Self::Archive(_)
             | Self::ArchivePage(..)
             | Self::PageFailed(_)

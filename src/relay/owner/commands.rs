@@ -89,8 +89,10 @@ impl OwnerCommands {
 
     /// Has a session's newest claimants checked, because one may be a connection that died without a notice.
     fn probe_claimants(&self, sent: &mut RelayMailQueue, session: &str, except: Option<(CoreId, ConnId)>) {
-        let others = self.claims.all(session).iter().rev().map(|claimant| claimant.at).filter(|at| Some(*at) != except);
-        sent.extend(others.take(PROBED_CLAIMANTS_MAX).map(|(core, conn)| (core, RelayNotice::Probe(conn).into())));
+        let claimants = self.claims.all(session);
+        let probe = if claimants.len() > 1 { RelayNotice::Contest } else { RelayNotice::Probe };
+        let others = claimants.iter().rev().map(|claimant| claimant.at).filter(|at| Some(*at) != except);
+        sent.extend(others.take(PROBED_CLAIMANTS_MAX).map(|(core, conn)| (core, probe(conn).into())));
     }
 
     pub(super) fn claimants(&self, session: &str) -> &[Claimant] {

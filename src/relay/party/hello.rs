@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use crate::base::excerpt::excerpt;
 use crate::base::footprint;
+use crate::base::time::Deadline;
 use crate::wire::json::{self, ObjectWriter, Value};
 
 use crate::relay::error::Code;
@@ -117,6 +118,10 @@ pub struct Party {
     pub claims: ClaimedSessions,
     /// The claims that route no commands while the client is silent.
     pub suspended: ClaimedSessions,
+    /// What the client's count in `ClaimCounts` would be without the later claims of its other connections.
+    pub known_claims: u64,
+    /// Until this time, silence suspends the claims even beside a sibling, because one of them has a rival.
+    pub contested_until: Deadline,
     /// Whether reading is paused until the previous message has been handled.
     pub awaiting: bool,
     /// Whether the client has published events since its last ping.
@@ -317,6 +322,8 @@ mod tests {
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
             suspended: ClaimedSessions::default(),
+            known_claims: 0,
+            contested_until: Deadline(0),
             awaiting: false,
             published: false,
             is_settled: false,

@@ -267,6 +267,8 @@ mod tests {
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
             suspended: ClaimedSessions::default(),
+            known_claims: 0,
+            contested_until: crate::base::time::Deadline(0),
             awaiting: false,
             published: false,
             is_settled: false,

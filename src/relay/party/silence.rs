@@ -3,19 +3,29 @@
 //! A busy agent that does not read its socket answers no pings, and would not notice a close either. Its connection
 //! therefore stays open, and only its claims are suspended until it is active again. The kernel ends the connection if
 //! the peer has vanished.
+//!
+//! A connection with a sibling (`relay/siblings.rs`) keeps its claims, which would otherwise be restored to the sibling.
 
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, Outbox, Post};
+use crate::limits::PROBE_TIME;
 use crate::relay::Relay;
 use crate::relay::mail::RelayMail;
 
 impl Relay {
-    /// Checks whether a claimant is alive, because another connection competes for its commands.
+    /// Checks whether a claimant is alive, because another connection may have replaced it.
     pub(in crate::relay) fn probe_claimant(&self, out: &mut dyn Outbox, conn: ConnId) {
         if self.parties.get(conn).is_some_and(|party| !party.claims.is_empty() || !party.suspended.is_empty()) {
             out.probe_peer(conn);
         }
+    }
+
+    /// Probes a claimant, because another connection has published to one of its sessions.
+    pub(in crate::relay) fn contest_claimant(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        // A stall of the core delays the probe's result.
+        self.parties.set_contested(conn, out.now().after(2 * PROBE_TIME));
+        self.probe_claimant(out, conn);
     }
 
     /// Suspends or resumes a client's claims, according to whether it is silent.
@@ -29,7 +39,7 @@ impl Relay {
             if party.suspended.is_empty() && !self.reader.subscriptions().of(conn).is_empty() {
                 out.outbox().tolerate_silence(conn, false);
             }
-        } else {
+        } else if !self.parties.has_sibling(party, out.out().now()) {
             self.on_client_disconnected(out.out(), conn);
             // A withdrawal must not overtake the event that made the claim.
             self.flush_websocket_events(out);
