@@ -315,7 +315,7 @@ impl Config {
             Settings::new(&flag, variable).with_scope(args.scope).with_files(FileReader::after(earlier_files));
         let (file, auth) = file::read(&settings)?;
         let settings = settings.with_fallback(running.into_iter().chain(file).collect());
-        let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
+        let cores = memory::resolve_cores(&settings, machine)?;
         let (socket, host) = listen_address(&settings)?;
         let (token, token_source) = token::resolve(&settings, "AEP_TOKEN", "token-file")?;
         let port = settings.port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
@@ -523,7 +523,13 @@ impl Config {
                 self.budget()
             )
         });
-        open.into_iter().chain(memory).chain(self.unknown.notice()).collect()
+        let cores = (self.cores < self.machine.cores && !self.is_set("cores")).then(|| {
+            format!(
+                "using {} of {} CPUs to fit the memory budget; raise AEP_MEMORY for more",
+                self.cores, self.machine.cores
+            )
+        });
+        open.into_iter().chain(cores).chain(memory).chain(self.unknown.notice()).collect()
     }
 
     /// Returns a suffix for the no-token message that says what websites can do.

@@ -1,8 +1,9 @@
 //! Derives the defaults of the limits from the memory budget, the cores and the enabled features.
 //!
 //! The budget is spent in this order: on the fewest connections of a useful relay, on the largest messages, on more
-//! connections, and on the totals. If the first step does not fit with small messages, the server refuses to start. A
-//! limit that the operator has set never changes, and turns that refusal into a warning.
+//! connections, and on the totals. If the first step does not fit with small messages, the default number of cores
+//! is lowered. If that is not enough, the server refuses to start. A limit that the operator has set never changes,
+//! and turns that refusal into a warning.
 
 use super::command::scope::SettingScope;
 use super::setting::{ConfigError, Settings};
@@ -26,6 +27,34 @@ const CONNECTIONS_PREFERRED: (usize, usize) = (3, 5000);
 const SUBSCRIPTION_BYTES: usize = 2 << 10;
 /// The smallest default of `AEP_MAX_BODY` and `AEP_DEVICE_FRAME_BYTES` with which a relay is useful.
 const MESSAGE_BYTES_MIN: usize = 256 << 10;
+/// If the cores must be reduced, they leave room for messages of this size, and each gets this much of the budget.
+const MESSAGE_BYTES_PREFERRED: usize = 1 << 20;
+const CORE_BYTES_PREFERRED: usize = 16 << 20;
+
+/// Returns the number of cores. The default is one per CPU, unless the budget cannot hold a useful relay with so many.
+pub(super) fn resolve_cores(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
+    let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
+    if settings.given("cores").is_some() || has_set_limit(settings) {
+        return Ok(cores);
+    }
+    let plan = MemoryPlan::smallest(settings, cores, machine, budget(settings, machine)?);
+    if plan.fits()? {
+        return Ok(cores);
+    }
+    let connections = connections_for(plan.memory, CONNECTIONS_PREFERRED);
+    let fits = |cores| MemoryPlan { cores, connections, message_bytes: MESSAGE_BYTES_PREFERRED, ..plan }.fits();
+    let most = cores.min(plan.memory / CORE_BYTES_PREFERRED).max(1);
+    Ok(largest(1, most, fits)?.unwrap_or(1))
+}
+
+fn budget(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
+    let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
+    settings.bytes("memory", available, 1..=BYTES_MAX, "")
+}
+
+fn has_set_limit(settings: &Settings<'_>) -> bool {
+    rows().any(|row| row.takes_memory() && settings.given(row.flag).is_some())
+}
 
 /// Returns the limits, the memory budget in bytes, and whether defaults were reduced to fit it.
 pub(super) fn resolve_limits(
@@ -34,11 +63,9 @@ pub(super) fn resolve_limits(
     cores: usize,
     machine: Machine,
 ) -> Result<(AllLimits, usize, bool), ConfigError> {
-    let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
-    let memory = settings.bytes("memory", available, 1..=BYTES_MAX, "")?;
+    let memory = budget(settings, machine)?;
     let mut plan = MemoryPlan::smallest(settings, cores, machine, memory);
-    let has_set_limit = rows().any(|row| row.takes_memory() && settings.given(row.flag).is_some());
-    if !has_set_limit && scope == SettingScope::Server && !plan.fits()? {
+    if !has_set_limit(settings) && scope == SettingScope::Server && !plan.fits()? {
         return Err(plan.too_small()?);
     }
     let message_bytes_max = DeviceLimits::default().frame_bytes_max;
@@ -94,9 +121,10 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
         let is_too_small = |mib: usize| Ok(!Self::smallest(settings, cores, machine, mib << 20).fits()?);
         let given = memory >> 20;
         let needed = largest(given, BYTES_MAX >> 20, is_too_small)?.unwrap_or(given) + 1;
+        let or_fewer_cores = if cores > 1 { ", or lower AEP_CORES" } else { "" };
         Ok(ConfigError::new(format!(
             "AEP_MEMORY is {given} MiB, but with AEP_CORES={cores} and these features the relay needs at least {needed} \
-             MiB; raise AEP_MEMORY or the container's memory limit, or lower AEP_CORES"
+             MiB; raise AEP_MEMORY or the container's memory limit{or_fewer_cores}"
         )))
     }
 
@@ -215,6 +243,34 @@ mod tests {
             assert_useful(&resolve(needed, cores, &features, descriptors).unwrap(), needed, descriptors);
         }
         assert!(outcomes.iter().all(|count| *count > 100), "{outcomes:?}");
+    }
+
+    fn on_64_cpus(flags: &[&str]) -> (CommandLine, Result<Config, ConfigError>) {
+        let arguments = CommandLine::parse(["aep-relay"].iter().chain(flags)).unwrap();
+        let config =
+            Config::resolve(&arguments, &|_| None, Machine { cores: 64, descriptors: 20_000, memory: 1 << 40 });
+        (arguments, config)
+    }
+
+    #[test]
+    fn a_small_budget_on_many_cpus_lowers_the_default_cores() {
+        assert_eq!(on_64_cpus(&["--memory=192MiB"]).1.unwrap().cores, 12);
+        for feature in ["--compression", "--history", "--sessions", "--devices"] {
+            let config = on_64_cpus(&["--memory=256MiB", feature]).1.unwrap();
+            assert_useful(&config, 256, 20_000);
+            assert!((2..=16).contains(&config.cores), "{} cores with {feature}", config.cores);
+            assert!(config.limits.body_bytes_max >= 1 << 20, "{feature}");
+            assert!(config.notices().iter().any(|notice| notice.contains("of 64 CPUs")));
+            let (edited, _) = on_64_cpus(&["--memory=256MiB", feature, "--heartbeat=3"]);
+            assert_eq!(config.resolve_reload(&edited, &|_| None).unwrap().1, ["heartbeat"]);
+        }
+    }
+
+    #[test]
+    fn cores_that_fit_or_are_set_are_not_lowered() {
+        assert_eq!(on_64_cpus(&["--memory=256MiB"]).1.unwrap().cores, 64);
+        let error = on_64_cpus(&["--memory=192MiB", "--cores=64"]).1.unwrap_err().to_string();
+        assert!(error.contains("lower AEP_CORES"), "{error}");
     }
 
     #[test]

@@ -50,7 +50,11 @@ impl Config {
         args: &CommandLine,
         variable: Variables<'_>,
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
-        let running = running(&self.listed, self.all_limits());
+        let mut running = running(&self.listed, self.all_limits());
+        if !self.is_set("cores") {
+            let value = self.cores.to_string();
+            running.insert("cores", Setting { name: "cores".to_owned(), source: Source::Default, value });
+        }
         let resolve = |running| Self::resolve_with_running(args, variable, self.machine, running, &self.files);
         let new = resolve(running).map_err(|error| {
             // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.

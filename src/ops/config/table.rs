@@ -125,7 +125,7 @@ const TABLE: &[SettingRow] = &[
         flag: "cores",
         heading: "Listening",
         help: "Number of event-loop threads (cores), 1 to 64",
-        default: Some("default: the available CPUs"),
+        default: Some("default: the available CPUs, or fewer if --memory requires it"),
         reloadable: false,
         kind: SettingKind::Custom("COUNT"),
     },
