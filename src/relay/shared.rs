@@ -274,7 +274,13 @@ impl Shared {
 
     /// Returns the core and tick of the session that the session limit must evict next.
     pub(crate) fn next_session_to_evict(&self) -> Option<(CoreId, u64)> {
-        let heaviest = self.principals().heaviest(BufferLimit::Sessions, self.limits.sessions_max, None);
+        let (table, capacity) = (self.principals(), self.limits.sessions_max);
+        let heaviest = table.heaviest(BufferLimit::Sessions, capacity, None);
+        if let Some(heaviest) = &heaviest
+            && let Some((core, tick)) = table.substitute(heaviest, BufferLimit::Sessions, capacity)
+        {
+            return Some((CoreId(core as u16), tick));
+        }
         self.oldest_of(heaviest.as_deref(), None)
     }
 
@@ -285,7 +291,7 @@ impl Shared {
         except: Option<CoreId>,
     ) -> Option<(CoreId, u64)> {
         let oldest = |core: CoreId, status: &OwnerStatus| match principal {
-            Some(principal) => principal.oldest_on(usize::from(core.0)),
+            Some(principal) => principal.oldest.on(usize::from(core.0)).map(|(tick, _)| tick),
             None => status.oldest(),
         };
         (0u16..)

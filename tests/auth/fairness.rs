@@ -108,6 +108,76 @@ fn a_jwt_subject_is_protected_from_a_throttled_websocket_and_from_the_main_token
     assert_eq!(replay(&server, "question"), [question]);
 }
 
+/// Gives each of `count` sessions the events of `kinds`.
+fn sessions_with(prefix: &str, count: usize, kinds: &[&str]) -> Vec<String> {
+    let session =
+        |number| (1..).zip(kinds).map(move |(seq, kind)| event(&format!("{prefix}-{number}"), seq).kind(kind).build());
+    (0..count).flat_map(session).collect()
+}
+
+/// Counts the retained sessions whose names begin with `prefix`.
+fn retained(server: &Guarded, prefix: &str) -> usize {
+    let events = server.replay(LIGHT, "all").into_iter().filter_map(|text| serde_json::from_str::<Value>(&text).ok());
+    events.filter(|event| event["seq"] == 1 && event["session"].as_str().unwrap().starts_with(prefix)).count()
+}
+
+const ENDED: &[&str] = &["attention.requested", "session.ended"];
+const OPEN: &[&str] = &["attention.requested", "attention.answered", "attention.resolved"];
+const ASKING: &[&str] = &["attention.requested", "run.started"];
+
+#[test]
+fn connected_agents_keep_their_questions_beside_the_ended_sessions_of_fifty_tokens() {
+    let settings = "snapshot = 'DIR/snapshot'";
+    let server = start(settings, 1);
+    for team in (0..50).map(|team| format!("team{team}")) {
+        post(&server, &user(&team), &sessions_with(&team, 10, ENDED));
+    }
+    let server = restart(server, settings);
+    let ask = |question| {
+        let mut agent = server.socket(HEAVY, "a");
+        agent.text(question);
+        agent.sync();
+        agent
+    };
+    let _agents: Vec<_> = sessions_with("agent", 30, &ASKING[..1]).iter().map(ask).collect();
+    assert_eq!([retained(&server, "agent"), retained(&server, "team")], [30, 470]);
+}
+
+#[test]
+fn older_sessions_yield_to_the_heaviest_token_only_if_they_matter_less() {
+    let cases = [
+        (ENDED, ASKING, 30),
+        (ENDED, OPEN, 30),
+        (ENDED, ENDED, 4),
+        (OPEN, ASKING, 20),
+        (OPEN, OPEN, 4),
+        (OPEN, ENDED, 4),
+        (ASKING, ASKING, 4),
+        (ASKING, OPEN, 4),
+    ];
+    for (older, newer, expected) in cases {
+        let server = start("max-sessions = 40", 4);
+        for team in (0..9).map(|team| format!("team{team}")) {
+            post(&server, &user(&team), &sessions_with(&team, 4, older));
+        }
+        sessions_with("agent", 36, newer).chunks(newer.len()).for_each(|session| post(&server, HEAVY, session));
+        assert_eq!(retained(&server, "agent"), expected, "{newer:?} after {older:?}");
+    }
+}
+
+#[test]
+fn ended_sessions_yield_their_bytes_to_a_session_with_a_question() {
+    let server = start("max-body = '256KiB'\nbuffer-bytes = '4MiB'", 4);
+    let data = json!({"text": "x".repeat(100_000)}).to_string();
+    for team in (0..40).map(|team| format!("team{team}")) {
+        post(&server, &user(&team), &[event(&team, 1).kind("session.ended").data(&data).build()]);
+    }
+    let question = ask_question(&server, HEAVY);
+    post_large(&server, HEAVY, 1..16, 1);
+    assert_eq!(replay(&server, "question"), [question]);
+    assert_eq!(replay(&server, "big0").len(), 15);
+}
+
 #[test]
 fn a_lone_token_uses_all_sessions_and_loses_the_least_recently_written() {
     let server = start("max-sessions = 50", 4);

@@ -6,6 +6,7 @@
 //! The table keeps a principal only while a token, a session, stored events or an unpaid rate refers to it.
 
 mod rate;
+mod stages;
 mod usage;
 
 use std::collections::{BTreeMap, HashMap};
@@ -16,6 +17,7 @@ use crate::base::log_throttle::LogThrottle;
 use crate::base::mutex::lock;
 use crate::base::time::Now;
 use crate::ops::scoped::PublishRates;
+pub(crate) use stages::{OldestSessions, SessionStage};
 use usage::MAIN_NAME;
 pub(crate) use usage::{PrincipalUsage, UsageReport};
 
@@ -44,6 +46,8 @@ pub(crate) struct PrincipalTable {
     registry: Mutex<PrincipalRegistry>,
     /// Indexed by [`BufferLimit`]. Locked when a session begins, ends or changes its allocation, not for each event.
     rankings: Mutex<[UsageRanking; 2]>,
+    /// The oldest sessions of all principals, indexed by [`SessionStage`].
+    oldest: [OldestSessions; 3],
     rate_warnings: Arc<LogThrottle>,
     /// The cores' clock, as last reported.
     now: AtomicU64,
@@ -74,6 +78,7 @@ impl Default for PrincipalTable {
             main: Arc::new(PrincipalUsage::new(MAIN_NAME.into(), Arc::default())),
             registry: Mutex::default(),
             rankings: Mutex::default(),
+            oldest: Default::default(),
             rate_warnings: Arc::default(),
             now: AtomicU64::new(0),
         }
@@ -162,6 +167,24 @@ impl PrincipalTable {
             }
         }
         (is_shared && amount > (capacity as u64 / HEAVY_SHARE).max(1)).then(|| Arc::clone(heaviest))
+    }
+
+    pub(crate) fn oldest_in(&self, stage: SessionStage) -> &OldestSessions {
+        &self.oldest[stage as usize]
+    }
+
+    /// Returns the core and tick of a session that must be evicted before the oldest one of `heaviest`.
+    pub(crate) fn substitute(
+        &self,
+        heaviest: &PrincipalUsage,
+        limit: BufferLimit,
+        capacity: usize,
+    ) -> Option<(usize, u64)> {
+        let (_, own_tick, own_stage) = heaviest.oldest.overall()?;
+        let held = heaviest.held[limit as usize].load(Ordering::Relaxed);
+        let stages = SessionStage::ALL.into_iter().filter(|stage| stage.yields_to(own_stage, held, capacity as u64));
+        let mut oldest = stages.filter_map(|stage| self.oldest_in(stage).overall());
+        oldest.find(|(_, tick, _)| *tick < own_tick).map(|(core, tick, _)| (core, tick))
     }
 
     /// Replaces the bytes that principals have in the stored history, by key.

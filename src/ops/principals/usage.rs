@@ -1,22 +1,21 @@
 //! What one principal has published and holds, and its rate limits.
 
 use std::hash::Hasher;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use serde::Serialize;
 use siphasher::sip::SipHasher13;
 use tracing::warn;
 
 use super::rate::RateLimiter;
+use super::stages::OldestSessions;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
 use crate::ops::scoped::PublishRates;
 
 /// The name under which everything without a scoped token is counted. No scoped principal can have it.
 pub(super) const MAIN_NAME: &str = "AEP_TOKEN";
-/// The oldest tick of a core on which the principal has no session.
-const NO_SESSION: u64 = u64::MAX;
 
 /// The counters and rate limits that all tokens of one principal share.
 #[derive(Debug, Default)]
@@ -31,8 +30,7 @@ pub(crate) struct PrincipalUsage {
     evictions: AtomicU64,
     /// Indexed by [`BufferLimit`](super::BufferLimit). Changed only under the lock of the ranking.
     pub(super) held: [AtomicU64; 2],
-    /// For each core, the tick of the principal's least recently written session there.
-    oldest: OnceLock<Box<[AtomicU64]>>,
+    pub(crate) oldest: OldestSessions,
     /// Shared by all principals, so that many of them cannot flood the log.
     rate_warnings: Arc<LogThrottle>,
 }
@@ -120,17 +118,6 @@ impl PrincipalUsage {
 
     pub(crate) fn count_eviction(&self) {
         self.evictions.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Publishes the tick of the least recently written session on one of `cores` cores. Returns the previous one.
-    pub(crate) fn replace_oldest(&self, core: usize, cores: usize, tick: Option<u64>) -> Option<u64> {
-        let oldest = self.oldest.get_or_init(|| (0..cores).map(|_| AtomicU64::new(NO_SESSION)).collect());
-        Some(oldest.get(core)?.swap(tick.unwrap_or(NO_SESSION), Ordering::AcqRel)).filter(|tick| *tick != NO_SESSION)
-    }
-
-    /// Returns the tick of the least recently written session on a core.
-    pub(crate) fn oldest_on(&self, core: usize) -> Option<u64> {
-        Some(self.oldest.get()?.get(core)?.load(Ordering::Acquire)).filter(|tick| *tick != NO_SESSION)
     }
 
     pub(super) fn report(&self, history_bytes: u64) -> UsageReport {

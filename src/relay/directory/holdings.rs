@@ -12,10 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::recency::Recency;
-use crate::ops::principals::{PrincipalTable, PrincipalUsage};
+use super::stages::StageLists;
+use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionStage};
+use crate::relay::event::Event;
 
 /// The memory that recording a session takes at most, which includes a principal that has no other session.
-pub(super) const HOLDING_BYTES: usize = 768;
+pub(super) const HOLDING_BYTES: usize = 896;
 
 #[derive(Debug)]
 struct HeldSession {
@@ -35,29 +37,42 @@ pub(super) struct Holdings {
     order: BTreeSet<(u64, u64, u32)>,
     /// The heads' slots, by tick and key.
     heads: BTreeMap<(u64, u64), u32>,
+    stages: StageLists,
 }
 
 impl Holdings {
     pub(super) fn new(table: Arc<PrincipalTable>, core: usize, cores: usize) -> Self {
-        Self { table, core, cores, sessions: Vec::new(), order: BTreeSet::new(), heads: BTreeMap::new() }
+        Self {
+            table,
+            core,
+            cores,
+            sessions: Vec::new(),
+            order: BTreeSet::new(),
+            heads: BTreeMap::new(),
+            stages: StageLists::default(),
+        }
     }
 
     pub(super) fn principal(&self, slot: u32) -> Option<&Arc<PrincipalUsage>> {
         Some(&self.sessions.get(slot as usize)?.as_ref()?.principal)
     }
 
-    /// Records a session's size and recency after a change. `publisher` is the scoped principal that wrote to it.
+    /// Records a session's size and recency after a change. `publisher` is the scoped principal that wrote to it,
+    /// and `event` is the new event, if any.
     pub(super) fn update(
         &mut self,
         slot: u32,
         bytes: usize,
         publisher: Option<&Arc<PrincipalUsage>>,
+        event: Option<&Event<'_>>,
         recency: &Recency,
     ) {
+        self.stages.update(slot, recency.tick(slot), event);
+        self.publish_stages();
         if publisher.is_some_and(|publisher| publisher.key() != 0)
             && self.principal(slot).is_some_and(|holder| holder.key() == 0)
         {
-            self.remove(slot, recency);
+            self.release(slot, recency);
         }
         let Some(Some(held)) = self.sessions.get_mut(slot as usize) else {
             return self.insert(slot, bytes, Arc::clone(publisher.unwrap_or(self.table.main())), recency);
@@ -84,6 +99,24 @@ impl Holdings {
     }
 
     pub(super) fn remove(&mut self, slot: u32, recency: &Recency) {
+        self.stages.remove(slot);
+        self.publish_stages();
+        self.release(slot, recency);
+    }
+
+    /// Publishes the oldest session of each stage that can yield to another.
+    fn publish_stages(&self) {
+        for stage in [SessionStage::Ended, SessionStage::Open] {
+            let published = self.table.oldest_in(stage);
+            let oldest = self.stages.oldest(stage).map(|(tick, _)| (tick, stage));
+            if published.on(self.core) != oldest {
+                published.replace(self.core, self.cores, oldest);
+            }
+        }
+    }
+
+    /// Takes a session away from its principal.
+    fn release(&mut self, slot: u32, recency: &Recency) {
         let Some(held) = self.sessions.get_mut(slot as usize).and_then(Option::take) else { return };
         self.table.add_held(&held.principal, -1, -(held.bytes as i64));
         self.order.remove(&(held.principal.key(), held.filed, slot));
@@ -107,15 +140,18 @@ impl Holdings {
                 held.filed = recency.tick(slot);
             }
         };
-        if let Some(previous) = principal.replace_oldest(self.core, self.cores, head.map(|(tick, _)| tick)) {
+        let oldest = head.map(|(tick, slot)| (tick, self.stages.stage(slot)));
+        if let Some(previous) = principal.oldest.replace(self.core, self.cores, oldest) {
             self.heads.remove(&(previous, key));
         }
         self.heads.extend(head.map(|(tick, slot)| ((tick, key), slot)));
     }
 
-    /// Returns the slot of a head that has this tick.
+    /// Returns the slot of a head, or of a stage's oldest session, that has this tick.
     pub(super) fn head_at(&self, tick: u64) -> Option<u32> {
-        self.heads.range((tick, 0)..=(tick, u64::MAX)).next().map(|(_, slot)| *slot)
+        let head = self.heads.range((tick, 0)..=(tick, u64::MAX)).next().map(|(_, slot)| *slot);
+        let mut oldest = SessionStage::ALL.into_iter().filter_map(|stage| self.stages.oldest(stage));
+        head.or_else(|| oldest.find(|(own, _)| *own == tick).map(|(_, slot)| slot))
     }
 
     /// Returns the tick and slot of a principal's least recently written session other than `except`.

@@ -15,6 +15,7 @@
 
 mod holdings;
 mod recency;
+mod stages;
 mod tombstones;
 
 use std::collections::{BTreeMap, HashMap};
@@ -29,6 +30,7 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::directory::holdings::{HOLDING_BYTES, Holdings};
 use crate::relay::directory::recency::Recency;
 use crate::relay::directory::tombstones::Tombstones;
+use crate::relay::event::Event;
 
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
 /// counts, with the spare capacity of growing tables.
@@ -236,19 +238,27 @@ impl Directory {
         }
     }
 
-    /// Updates what a session's principal holds. Call this after a write, with the scoped principal that published.
+    /// Updates what a session's principal holds. Call this after a write, with the scoped principal that published,
+    /// and the event unless it is a duplicate.
     #[inline]
-    pub(crate) fn account(&mut self, id: SessionId, publisher: Option<&Arc<PrincipalUsage>>) {
+    pub(crate) fn account(
+        &mut self,
+        id: SessionId,
+        publisher: Option<&Arc<PrincipalUsage>>,
+        event: Option<&Event<'_>>,
+    ) {
         if let Some(holdings) = &mut self.holdings
             && let Some(session) = occupied(&mut self.slots, id)
         {
-            holdings.update(id.slot, bytes_of(&session.name) + session.buffer.held_bytes(), publisher, &self.recency);
+            let bytes = bytes_of(&session.name) + session.buffer.held_bytes();
+            holdings.update(id.slot, bytes, publisher, event, &self.recency);
         }
     }
 
     fn account_all(&mut self) {
         if self.holdings.is_some() {
-            (0..self.slots.len() as u32).for_each(|slot| self.account(self.id(slot), None));
+            let oldest_first: Vec<_> = self.held().collect();
+            oldest_first.into_iter().for_each(|(_, id)| self.account(id, None, None));
         }
     }
 
@@ -263,7 +273,7 @@ impl Directory {
         Some((tick, self.id(slot)))
     }
 
-    /// Returns the session with this tick, if it is the least recently written of all or of its principal's.
+    /// Returns the session with this tick, if it is the least recently written of all, of its principal or of its stage.
     pub(crate) fn oldest_at(&self, tick: u64) -> Option<SessionId> {
         let oldest = self.oldest().filter(|(oldest, _)| *oldest == tick).map(|(_, id)| id);
         oldest.or_else(|| Some(self.id(self.holdings.as_ref()?.head_at(tick)?)))
@@ -342,7 +352,7 @@ impl Directory {
     pub fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
         let evicted =
             occupied(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes));
-        self.account(id, None);
+        self.account(id, None, None);
         evicted
     }
 

@@ -1,7 +1,7 @@
 //! Chooses and evicts sessions when the replay buffers reach a limit.
 //!
 //! The least recently written session goes first. If several principals hold sessions, only those of the heaviest one
-//! are considered (`ops/principals/`).
+//! are considered, and older ones that yield to them (`ops/principals/`).
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use tracing::info;
 
 use super::{Owner, RemoteEviction};
 use crate::base::time::Now;
+use crate::engine::service::CoreId;
 use crate::ops::metrics::EvictionCause;
 use crate::ops::principals::{BufferLimit, PrincipalUsage};
 use crate::relay::directory::SessionId;
@@ -33,8 +34,19 @@ impl Owner {
     ) -> Result<bool, RemoteEviction> {
         let (writer, table) = (self.directory.session(writer), self.shared.principals());
         let payer = writer.and_then(|id| self.directory.principal(id)).or(publisher).unwrap_or(table.main());
-        let heaviest =
-            table.heaviest(BufferLimit::Bytes, self.shared.replay_budget.capacity_bytes(), Some((payer, needed)));
+        let capacity = self.shared.replay_budget.capacity_bytes();
+        let heaviest = table.heaviest(BufferLimit::Bytes, capacity, Some((payer, needed)));
+        if let Some(heaviest) = &heaviest
+            && let Some((core, tick)) = table.substitute(heaviest, BufferLimit::Bytes, capacity)
+        {
+            if core != usize::from(self.core.0) {
+                return Err(RemoteEviction(CoreId(core as u16), tick));
+            }
+            if let Some(session) = self.directory.oldest_at(tick).filter(|session| Some(*session) != writer) {
+                self.evict(session, EvictionCause::Bytes);
+                return Ok(true);
+            }
+        }
         let here = match (&heaviest, writer) {
             (Some(heaviest), _) => self.directory.oldest_of(heaviest, writer),
             (None, Some(writer)) => self.directory.oldest_except(writer),
@@ -69,7 +81,7 @@ impl Owner {
         }
     }
 
-    /// Evicts the session whose tick is `tick`, if it is the oldest of this core or of its principal on this core.
+    /// Evicts the session whose tick is `tick`, if it is this core's oldest of all, of its principal or of its stage.
     /// Returns whether it was evicted.
     pub fn evict_oldest_if(&mut self, tick: u64, cause: EvictionCause) -> bool {
         let Some(session) = self.directory.oldest_at(tick) else { return false };

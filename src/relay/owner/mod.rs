@@ -448,7 +448,7 @@ impl Owner {
             self.metrics.duplicates.increment();
         }
         if let Some(session) = written.session {
-            self.directory.account(session, publisher);
+            self.directory.account(session, publisher, (written.admission != Admission::Duplicate).then_some(event));
         }
         self.publish_state();
         if written.created {
