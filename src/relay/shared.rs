@@ -80,6 +80,8 @@ pub struct Counts {
     /// The number of sessions minus the reserved evictions. It can be briefly negative if the memory budget evicts a
     /// session whose eviction was already reserved.
     sessions: CacheAligned<AtomicIsize>,
+    /// The number of sessions in the stored history.
+    stored_sessions: AtomicU64,
     owners: Box<[OwnerStatus]>,
     /// Indexed by core.
     spare_batches: Box<[SpareBatches]>,
@@ -125,6 +127,7 @@ impl Shared {
                 principals,
                 tick: CacheAligned(AtomicU64::new(1)),
                 sessions: CacheAligned(AtomicIsize::new(0)),
+                stored_sessions: AtomicU64::new(0),
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
                 spare_batches: (0..cores).map(|_| SpareBatches::default()).collect(),
                 lapsed_claims: LapsedClaims::default(),
@@ -210,9 +213,17 @@ impl Shared {
         usize::try_from(self.counts.sessions.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
+    pub(crate) fn set_stored_sessions(&self, count: u64) {
+        // A store would take the cache line from the cores that read its neighbours.
+        if self.counts.stored_sessions.load(Ordering::Relaxed) != count {
+            self.counts.stored_sessions.store(count, Ordering::Relaxed);
+        }
+    }
+
     /// Writes the counts that `/healthz` and `/connections` report.
     pub(crate) fn write_counts(&self, members: &mut ObjectWriter) {
-        members.number("sessions", self.sessions() as u64);
+        let stored = self.counts.stored_sessions.load(Ordering::Relaxed);
+        members.number("sessions", stored.max(self.sessions() as u64));
         members.number("subscribers", self.counts.subscribers.load(Ordering::Relaxed) as u64);
         members.number("connections", self.counts.parties.load(Ordering::Relaxed) as u64);
     }

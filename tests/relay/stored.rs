@@ -470,3 +470,23 @@ fn a_cursor_gets_a_gap_if_a_snapshot_shows_that_events_were_evicted_while_histor
     assert!(relay.term().success());
     assert_eq!(CursorStream::resume(&start(&directory, 2, &[snapshot]), "{}", &cursor).replay(), replayed(&[], &[]));
 }
+
+#[test]
+fn healthz_counts_the_stored_sessions_through_a_restart_an_erasure_and_expiry() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &TINY_MEMORY);
+    relay.publish(&six_sessions(0..2));
+    assert_eq!(relay.health()["sessions"], 6);
+    relay.kill();
+    let relay = start(&directory, 3, &[]);
+    assert_eq!(relay.health()["sessions"], 6);
+    relay.publish(&[event("s0", 2).build(), event("new", 0).build()]);
+    assert_eq!(relay.health()["sessions"], 7);
+    assert_eq!(relay.request("DELETE", "/history?session=s1", &[], b"").status, 200);
+    assert_eq!(relay.health()["sessions"], 6);
+    drop(relay);
+    let mut relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "1s")]);
+    wait_until("the sessions have expired", || relay.health()["sessions"] == 0);
+    assert!(relay.term().success());
+    assert_eq!(start(&directory, 2, &[]).health()["sessions"], 0);
+}

@@ -98,6 +98,7 @@ impl ArchiveWorker {
         let (sender, requests) = unbounded();
         let (status, bounds) = (Arc::new(ArchiveStatus::default()), database.bounds());
         status.set_committed(bounds.last, bounds.disordered);
+        shared.set_stored_sessions(database.session_count());
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
         let mut relays = relays.into_iter().peekable();
         if let Some(first) = relays.peek() {
@@ -182,6 +183,7 @@ impl ArchiveWorker {
         self.write(batches, now_ms, post);
         self.remove_some(now_ms, post);
         self.publish_removed(post);
+        self.shared.set_stored_sessions(self.database.session_count());
         for _ in 0..PAGES_PER_STEP {
             let Some((owner, reader, request)) = self.reads.pop_front() else { break };
             self.read(owner, reader, *request, now_ms, post);
@@ -229,6 +231,7 @@ impl ArchiveWorker {
             if let Ok(stored) = result {
                 let bounds = self.database.bounds();
                 self.status.set_committed(bounds.last, bounds.disordered);
+                self.shared.set_stored_sessions(self.database.session_count());
                 self.metrics.history_events.add(stored);
                 self.recent_bytes += bytes;
                 if let Some(writeback) = &mut self.writeback {

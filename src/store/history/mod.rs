@@ -129,6 +129,8 @@ pub(crate) struct HistoryDatabase {
     /// The arrival number that an unfinished migration has reached.
     migrated_until: Option<u64>,
     tombstone_bytes: u64,
+    /// The rows of sessions that are not tombstones.
+    session_count: u64,
     /// What has been removed and not reported yet, by [`RemovalCause`].
     removals: [RemovedAmount; 3],
     thinning: Option<ThinningStage>,
@@ -227,6 +229,7 @@ impl HistoryDatabase {
             unsaved_zones: BTreeMap::new(),
             migrated_until: None,
             tombstone_bytes: 0,
+            session_count: 0,
             removals: Default::default(),
             thinning: None,
             thinned: ThinnedRange::default(),
@@ -289,6 +292,7 @@ impl HistoryDatabase {
         self.unsaved_zones.clear();
         self.open_bytes = 0;
         self.labels = LabelTable::load(&self.connection)?;
+        self.load_session_count();
         self.load_segments()?;
         self.load_scrub()?;
         self.load_thinning()?;

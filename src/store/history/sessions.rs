@@ -7,7 +7,7 @@ use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
 use super::query::{IndexQuery, NamePattern};
-use super::rows::{HistoryResult, StoredSession, select_sessions};
+use super::rows::{HistoryResult, StoredSession, select_sessions, unsigned};
 
 /// The cache of names is emptied when it has this many.
 const CACHED_NAMES_MAX: usize = 16 << 10;
@@ -21,6 +21,24 @@ impl HistoryDatabase {
     /// Returns the summary of a session, even if all of its events have expired.
     pub(crate) fn session(&self, name: &str) -> HistoryResult<Option<StoredSession>> {
         Ok(self.unswept_session(name)?.map(|session| self.without_removed(session)).transpose()?)
+    }
+
+    /// Returns the number of sessions with events. It follows expiry, and a session that begins again, after a delay.
+    pub(crate) fn session_count(&self) -> u64 {
+        self.session_count
+    }
+
+    pub(super) fn load_session_count(&mut self) {
+        let select = "SELECT (SELECT count(*) FROM session) - count(*) FROM session \
+                      WHERE last_arrival = 0 AND removed_arrival > 0";
+        // A damaged index must not keep the relay from starting. The reads that need it report the damage.
+        self.session_count = self.connection.query_row(select, [], |row| unsigned(row, 0)).unwrap_or(0);
+    }
+
+    /// Removes a session's row from the totals.
+    fn uncount(&mut self, session: &StoredSession) {
+        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
+        self.session_count = self.session_count.saturating_sub((session.counted_bytes == 0).into());
     }
 
     /// Returns a summary that may still include expired events.
@@ -95,6 +113,7 @@ impl HistoryDatabase {
 
     pub(super) fn create_session(&mut self, session: &mut StoredSession) -> rusqlite::Result<()> {
         self.insert_name(session.id, &session.name)?;
+        self.session_count += 1;
         self.save_session(session)
     }
 
@@ -125,8 +144,9 @@ impl HistoryDatabase {
         ];
         let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
         self.connection.prepare_cached(replace)?.execute(values)?;
-        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
+        self.uncount(session);
         session.counted_bytes = session.tombstone_bytes();
+        self.session_count += u64::from(session.counted_bytes == 0);
         self.tombstone_bytes = self.tombstone_bytes.saturating_add(session.counted_bytes);
         Ok(())
     }
@@ -146,7 +166,7 @@ impl HistoryDatabase {
         self.connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
         self.delete_name(session.id, &session.name)?;
         self.names.get_mut().remove(&session.id);
-        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
+        self.uncount(session);
         self.bounds.forgotten = self.bounds.forgotten.max(session.last_arrival());
         self.has_unsaved_bounds = true;
         Ok(())
