@@ -28,6 +28,7 @@ use std::sync::Arc;
 use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
 use crate::protocol::owners::Owners;
+pub(crate) use crate::store::history::OwnerId;
 
 pub(crate) use live::{CursorScope, LiveCursor};
 
@@ -180,7 +181,7 @@ impl CursorTags {
 /// tell whether it is valid.
 pub(crate) type UncheckedTag = (u16, u64);
 
-/// An earlier process whose events are in the stored history.
+/// An earlier process whose events are in the stored history or in a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ArchivedProcess {
     pub(crate) id: u64,
@@ -212,8 +213,8 @@ pub struct CursorTimeline {
     /// Includes this relay's tag, if it has one.
     id: u64,
     owners: Owners,
-    /// The ids and owners of earlier processes, oldest first.
-    predecessors: Vec<(u64, Owners)>,
+    /// The earlier processes of a snapshot, oldest first.
+    predecessors: Vec<ArchivedProcess>,
     /// The earlier processes of a stored history, which take the place of `predecessors`.
     archived: Vec<ArchivedProcess>,
     /// Whether other relays, with any number of cores, use the same id and the same keys for their owners.
@@ -257,7 +258,7 @@ impl CursorTimeline {
     }
 
     /// Returns this timeline as the continuation of earlier processes, given oldest first.
-    pub(crate) fn continuing(&self, mut predecessors: Vec<(u64, Owners)>) -> Self {
+    pub(crate) fn continuing(&self, mut predecessors: Vec<ArchivedProcess>) -> Self {
         predecessors.drain(..predecessors.len().saturating_sub(PREDECESSORS_MAX));
         Self { predecessors, ..self.clone() }
     }
@@ -280,7 +281,19 @@ impl CursorTimeline {
 
     /// Returns the ids and owners of all processes, oldest first.
     pub(crate) fn processes(&self) -> impl Iterator<Item = (u64, Owners)> {
-        self.predecessors.iter().copied().chain([(self.id(), self.owners)])
+        self.predecessors.iter().map(|process| (process.id, process.owners)).chain([(self.id(), self.owners)])
+    }
+
+    /// Returns the last arrival number of an earlier process of a snapshot.
+    pub(crate) fn end_of(&self, id: u64) -> Option<u64> {
+        self.predecessors.iter().find(|process| process.id == id).map(|process| process.end)
+    }
+
+    /// Returns the owner that gave an event of `session` the number `arrival`.
+    pub(crate) fn owner_at(&self, session: &str, arrival: u64) -> OwnerId {
+        let earlier = self.predecessors.iter().chain(&self.archived).find(|process| arrival <= process.end);
+        let owners = earlier.map_or(self.owners, |process| process.owners);
+        (owners.keys().0, owners.owner_of(session).0)
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -367,6 +380,11 @@ impl ResumePoint {
         self.arrivals.get(usize::from(owner.0)).copied().unwrap_or(0)
     }
 
+    /// Returns an owner's entry, if the cursor has one for it.
+    pub(crate) fn entry_of(&self, (key, core): OwnerId) -> Option<u64> {
+        self.arrivals.get(usize::from(core)).copied().filter(|_| key == self.owners.keys().0)
+    }
+
     /// Returns the lowest and the highest value of [`ResumePoint::after`] among the sessions of `owner`.
     pub(crate) fn range(&self, owner: CoreId) -> (u64, u64) {
         let own = self.arrivals.get(usize::from(owner.0)).filter(|_| self.has_same_owners);
@@ -430,7 +448,8 @@ mod tests {
     #[test]
     fn a_cursor_of_an_earlier_process_gives_each_session_the_entry_of_its_owner_then() {
         let (earlier, other) = (timeline(1, 4), timeline(3, 4));
-        let later = timeline(2, 3).continuing(earlier.processes().collect());
+        let process = ArchivedProcess { id: earlier.id(), owners: earlier.owners, end: 13, is_imported: false };
+        let later = timeline(2, 3).continuing(vec![process]);
         let point = later.resolve(&earlier.cursor([10, 11, 12, 13].into_iter())).unwrap();
         for name in ["a", "b", "c", "d", "e"] {
             assert_eq!(point.after(CoreId(0), name), 10 + u64::from(earlier.owners.owner_of(name).0));

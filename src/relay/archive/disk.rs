@@ -11,8 +11,8 @@ use crate::relay::replay::store::{
     SessionFacts, StoreMiss, StoreResult, WalkStep,
 };
 use crate::store::history::{
-    ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, PlaceOrder, ScannedEvent, ScannedPlace, StoredSession,
-    StoredText,
+    ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, OwnerId, PlaceOrder, ScannedEvent, ScannedPlace,
+    StoredSession, StoredText,
 };
 
 /// The archive, for the duration of one read transaction.
@@ -81,6 +81,10 @@ impl EventStore for DiskStore<'_> {
         let ArrivalBounds { removed, forgotten, unattributed, .. } = self.database.bounds();
         let thinned = self.database.thinned();
         LossHorizon { removed, thinned: thinned.until, thinnings: thinned.version, forgotten, unattributed }
+    }
+
+    fn has_forgotten_unread(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
+        self.checked(self.database.has_forgotten_unread(lowest, read_until))
     }
 
     fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {

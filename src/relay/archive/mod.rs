@@ -25,6 +25,7 @@ use crate::engine::service::CoreId;
 use crate::ops::metrics::FeatureMetrics;
 use crate::ops::principals::PrincipalUsage;
 use crate::relay::buffer::agent_hash;
+use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::mail::archive::{ArchiveLink, ArchiveMail, ArchiveRequest, ArchiveStatus};
 use crate::relay::mail::erase::Erasure;
@@ -53,6 +54,7 @@ pub(crate) type ArchivePost<'a> = dyn FnMut(CoreId, RelayMail) + 'a;
 /// The state of the history thread. Times are times of day in milliseconds, which may jump in either direction.
 #[derive(Debug)]
 pub(crate) struct ArchiveWorker {
+    timeline: Arc<CursorTimeline>,
     database: HistoryDatabase,
     shared: Arc<Shared>,
     status: Arc<ArchiveStatus>,
@@ -101,11 +103,11 @@ impl ArchiveWorker {
         shared.set_stored_sessions(database.session_count());
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
         let mut relays = relays.into_iter().peekable();
-        if let Some(first) = relays.peek() {
-            let timeline = Arc::new(timeline::begin_process(&mut database, first.owner.timeline())?);
-            relays.for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
-        }
+        let first = relays.peek().expect("a relay has at least one core");
+        let timeline = Arc::new(timeline::begin_process(&mut database, first.owner.timeline())?);
+        relays.for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
         Ok(Self {
+            timeline,
             database,
             parser: Parser::lenient(shared.fingerprinter.clone()),
             shared,

@@ -41,7 +41,8 @@ pub(super) struct UnloggedRemoval {
 
 impl ArchiveWorker {
     pub(super) fn begin_erasure(&mut self, owner: CoreId, mut erasure: Box<Erasure>, post: &mut ArchivePost<'_>) {
-        match self.database.begin_erasure(&erasure.session) {
+        let owner_at = |arrival| self.timeline.owner_at(&erasure.session, arrival);
+        match self.database.begin_erasure_of(&erasure.session, owner_at) {
             Ok(was_found) => erasure.was_found = was_found,
             Err(error) => fail(&mut erasure, &error),
         }

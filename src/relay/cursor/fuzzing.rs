@@ -37,9 +37,10 @@ fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
         assert!((lowest..=highest).contains(&after));
         (after, point.is_doubtful())
     };
-    assert_eq!(resume(later.continuing(vec![(id, owners)])), (entry, false));
-
     let end = 1 << 20;
+    let saved = ArchivedProcess { id, owners, end, is_imported: false };
+    assert_eq!(resume(later.continuing(vec![saved])), (entry, false));
+
     let archived = |is_imported| later.continuing_archive(vec![ArchivedProcess { id, owners, end, is_imported }]);
     assert_eq!(resume(archived(false)), (entry.min(end), cursor.arrivals.iter().any(|entry| *entry > end)));
     assert!((entry.min(end)..=end).contains(&resume(archived(true)).0));

@@ -13,6 +13,7 @@
 //! Invariants: both name maps, the occupied slots and the recency lists contain the same sessions, and none of them has
 //! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
+pub(crate) mod forgotten;
 mod holdings;
 mod recency;
 mod stages;
@@ -27,6 +28,7 @@ use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
 use crate::ops::principals::{PrincipalTable, PrincipalUsage};
 use crate::relay::buffer::{Admission, Marks, NewEvent, PageCursor, PageEnd, ScanOrder, SessionBuffer, Stored};
 use crate::relay::cursor::CursorTimeline;
+use crate::relay::directory::forgotten::ForgottenEvents;
 use crate::relay::directory::holdings::{HOLDING_BYTES, Holdings};
 use crate::relay::directory::recency::Recency;
 use crate::relay::directory::tombstones::Tombstones;
@@ -283,7 +285,11 @@ impl Directory {
 
     /// Returns the highest arrival number that may belong to an evicted event of which no marks are left.
     pub(crate) fn forgotten_arrival(&self) -> u64 {
-        self.tombstones.forgotten_arrival()
+        self.forgotten().highest()
+    }
+
+    pub(crate) fn forgotten(&self) -> &ForgottenEvents {
+        self.tombstones.forgotten()
     }
 
     /// Returns an arrival number that no event of a session, buffered or evicted, exceeds.
@@ -314,7 +320,12 @@ impl Directory {
 
     /// Raises [`Directory::forgotten_arrival`] to that of an earlier process.
     pub(crate) fn forget_until(&mut self, arrival: u64) {
-        self.tombstones.forget(arrival);
+        self.tombstones.forgotten_mut().forget(arrival);
+    }
+
+    /// Adds what the process that wrote a snapshot had forgotten.
+    pub(crate) fn restore_forgotten(&mut self, forgotten: &ForgottenEvents) {
+        self.tombstones.forgotten_mut().merge(forgotten);
     }
 
     /// Returns the tick and id of the least recently written session.
@@ -341,9 +352,11 @@ impl Directory {
 
     /// Removes a session and its tombstone, so that only a cursor's gap notice shows that it existed. Returns whether
     /// it was buffered.
-    pub(crate) fn erase(&mut self, name: &str) -> bool {
+    pub(crate) fn erase(&mut self, name: &str, timeline: &CursorTimeline) -> bool {
         let was_held = self.session(name).and_then(|id| self.evict(id)).is_some();
-        self.tombstones.forget(self.tombstone(name).map_or(0, Marks::evicted_arrival));
+        if let Some(arrival) = self.tombstone(name).map(Marks::evicted_arrival) {
+            self.tombstones.forgotten_mut().erase(arrival, timeline.owner_at(name, arrival));
+        }
         self.tombstones.remove(&mut self.pool, name);
         was_held
     }

@@ -9,6 +9,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::forgotten::ForgottenEvents;
 use crate::base::aged_map::AgedMap;
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::buffer::Marks;
@@ -24,26 +25,31 @@ pub(super) struct Tombstones {
     bytes_max: usize,
     /// The highest arrival number among the events of all sessions ever evicted whole.
     evicted_arrival: u64,
-    /// The highest arrival number among the events of evicted sessions that have no tombstone.
-    forgotten_arrival: u64,
+    forgotten: ForgottenEvents,
 }
 
 impl Tombstones {
     pub(super) fn new(count_max: usize, bytes_max: usize) -> Self {
-        Self { entries: AgedMap::default(), bytes: 0, count_max, bytes_max, evicted_arrival: 0, forgotten_arrival: 0 }
+        Self {
+            entries: AgedMap::default(),
+            bytes: 0,
+            count_max,
+            bytes_max,
+            evicted_arrival: 0,
+            forgotten: ForgottenEvents::default(),
+        }
     }
 
     pub(super) fn evicted_arrival(&self) -> u64 {
         self.evicted_arrival
     }
 
-    pub(super) fn forgotten_arrival(&self) -> u64 {
-        self.forgotten_arrival
+    pub(super) fn forgotten(&self) -> &ForgottenEvents {
+        &self.forgotten
     }
 
-    /// Records that events up to this arrival number may be gone without a tombstone.
-    pub(super) fn forget(&mut self, arrival: u64) {
-        self.forgotten_arrival = self.forgotten_arrival.max(arrival);
+    pub(super) fn forgotten_mut(&mut self) -> &mut ForgottenEvents {
+        &mut self.forgotten
     }
 
     pub(super) fn from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Marks)> {
@@ -65,14 +71,14 @@ impl Tombstones {
         let bytes = bytes_of(&name);
         self.evicted_arrival = self.evicted_arrival.max(marks.evicted_arrival());
         if bytes > self.bytes_max || self.count_max == 0 {
-            return self.forget(marks.evicted_arrival());
+            return self.forgotten.forget(marks.evicted_arrival());
         }
         while self.entries.len() >= self.count_max || self.bytes + bytes > self.bytes_max {
             self.remove_oldest(pool);
         }
         while pool.charge(bytes).is_err() {
             if !self.remove_oldest(pool) {
-                return self.forget(marks.evicted_arrival());
+                return self.forgotten.forget(marks.evicted_arrival());
             }
         }
         self.bytes += bytes;
@@ -87,7 +93,7 @@ impl Tombstones {
 
     fn remove_oldest(&mut self, pool: &mut SegmentPool) -> bool {
         let Some((name, marks)) = self.entries.pop_oldest_entry() else { return false };
-        self.forget(marks.evicted_arrival());
+        self.forgotten.forget(marks.evicted_arrival());
         self.release(pool, &name);
         true
     }

@@ -464,7 +464,7 @@ impl Owner {
     /// Erases a session from memory, and reports the result.
     #[cold]
     fn erase(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<Erasure>) {
-        if self.directory.erase(&erasure.session) {
+        if self.directory.erase(&erasure.session, &self.timeline) {
             erasure.was_found = true;
             self.publish_state();
             self.shared.session_evicted();

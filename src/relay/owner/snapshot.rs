@@ -30,7 +30,9 @@ use crate::ops::metrics::EvictionCause;
 use crate::ops::principals::PrincipalUsage;
 use crate::protocol::owners::Owners;
 use crate::relay::buffer::{Marks, ScanOrder};
+use crate::relay::cursor::ArchivedProcess;
 use crate::relay::directory::Directory;
+use crate::relay::directory::forgotten::ForgottenEvents;
 use crate::relay::event::{Event, Parser};
 use crate::relay::owner::{Owner, RemoteEviction};
 use crate::relay::shared::owner_status::OwnerProgress;
@@ -47,6 +49,8 @@ struct SavedTimeline {
     arrival: u64,
     /// The highest arrival number that may belong to an evicted event of which no marks are left.
     forgotten: u64,
+    /// The details of `forgotten`. Versions up to 0.4.0 omit and ignore them.
+    forgotten_by_owner: Option<ForgottenEvents>,
     /// Oldest first.
     processes: Vec<SavedProcess>,
 }
@@ -57,6 +61,8 @@ struct SavedProcess {
     cores: usize,
     /// The keys of the hash that assigned sessions to cores.
     keys: (u64, u64),
+    /// The last arrival number, unless this process wrote the snapshot or the number is unknown.
+    end: Option<u64>,
 }
 
 impl SavedTimeline {
@@ -66,10 +72,18 @@ impl SavedTimeline {
         let timeline = endings.clone().next().map(|(timeline, _)| timeline);
         let processes: Vec<_> = timeline.into_iter().flat_map(|timeline| timeline.processes()).collect();
         let is_whole = processes.last().is_some_and(|(_, owners)| owners.cores() == directories.len());
-        let saved = |(id, owners): (u64, Owners)| SavedProcess { id, cores: owners.cores(), keys: owners.keys() };
+        let saved = |(id, owners): (u64, Owners)| SavedProcess {
+            id,
+            cores: owners.cores(),
+            keys: owners.keys(),
+            end: timeline.and_then(|timeline| timeline.end_of(id)),
+        };
+        let mut forgotten = ForgottenEvents::default();
+        directories.iter().for_each(|directory| forgotten.merge(directory.forgotten()));
         Self {
             arrival: endings.map(|(_, arrival)| *arrival).max().unwrap_or(0),
-            forgotten: directories.iter().map(Directory::forgotten_arrival).max().unwrap_or(0),
+            forgotten: forgotten.highest(),
+            forgotten_by_owner: Some(forgotten),
             processes: processes.into_iter().filter(|_| is_whole).map(saved).collect(),
         }
     }
@@ -78,18 +92,29 @@ impl SavedTimeline {
         scan(line).ok()?;
         let saved: Self = simd_json::from_slice(line).ok()?;
         let has_valid_cores = saved.processes.iter().all(|process| (1..=CORES_MAX).contains(&process.cores));
-        (has_valid_cores && saved.arrival.max(saved.forgotten) <= ARRIVAL_MAX).then_some(saved)
+        let has_valid_details =
+            saved.forgotten_by_owner.iter().all(|details| !details.has_unread(saved.forgotten, &|_| 0));
+        (has_valid_cores && has_valid_details && saved.arrival.max(saved.forgotten) <= ARRIVAL_MAX).then_some(saved)
     }
 
     /// Makes the owners continue the saved numbering.
     fn restore(&self, owners: &mut [&mut Owner]) {
         let Some(first) = owners.first() else { return };
-        let processes = self.processes.iter().map(|saved| (saved.id, Owners::with_keys(saved.cores, saved.keys)));
+        let last = self.processes.last().map(|last| last.id);
+        let processes = self.processes.iter().map(|saved| ArchivedProcess {
+            id: saved.id,
+            owners: Owners::with_keys(saved.cores, saved.keys),
+            end: if Some(saved.id) == last { self.arrival } else { saved.end.unwrap_or(0) },
+            is_imported: false,
+        });
         let timeline = Arc::new(first.timeline.continuing(processes.collect()));
         first.shared.take_ticks(usize::try_from(self.arrival).unwrap_or(0));
         for owner in owners {
             (owner.arrival, owner.timeline) = (self.arrival, Arc::clone(&timeline));
-            owner.directory.forget_until(self.forgotten);
+            match &self.forgotten_by_owner {
+                Some(forgotten) => owner.directory.restore_forgotten(forgotten),
+                None => owner.directory.forget_until(self.forgotten),
+            }
             let progress = OwnerProgress { arrival: self.arrival, newest_event: owner.directory.newest_arrival() };
             owner.shared.status(owner.core).publish(progress);
         }

@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use super::store::{EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, SessionFacts, StoreResult};
 use super::visibility::may_know;
+use crate::engine::service::CoreId;
 use crate::protocol::owners::{CoreNumbers, Owners};
 use crate::relay::buffer::Key;
-use crate::relay::cursor::ResumePoint;
+use crate::relay::cursor::{OwnerId, ResumePoint};
 use crate::relay::event::{Attribute, Capture, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::progress::SessionProgress;
@@ -75,6 +76,14 @@ impl ReadFloor<'_> {
         let of_cursor = self.point.map(|point| point.after(owner, session));
         of_owner.max(of_cursor).unwrap_or(0).max(self.lowest)
     }
+
+    /// Returns how far the consumer has read the sessions of an owner, which may be one of an earlier process.
+    fn of_owner(&self, owner @ (key, core): OwnerId) -> u64 {
+        let current = self.by_owner.filter(|_| key == self.owners.keys().0);
+        let of_owner = current.and_then(|numbers| numbers.get(CoreId(core)));
+        let of_cursor = self.point.and_then(|point| point.entry_of(owner));
+        of_owner.max(of_cursor).unwrap_or(0).max(self.lowest)
+    }
 }
 
 /// Finds the losses above a consumer's arrival numbers.
@@ -108,6 +117,11 @@ impl<'a> ArrivalCheck<'a> {
         let LossHorizon { forgotten, unattributed, .. } = self.store.horizon();
         let highest = forgotten.max(unattributed);
         if highest <= self.floor.lowest {
+            return Ok(None);
+        }
+        if unattributed <= self.floor.lowest
+            && !self.store.has_forgotten_unread(self.floor.lowest, &|owner| self.floor.of_owner(owner))?
+        {
             return Ok(None);
         }
         let is_in_doubt = |(name, facts): &(&Arc<str>, Option<SessionFacts>)| {

@@ -10,6 +10,7 @@ use super::store::{
     SessionFacts, SessionNeed, StoreMiss, StoreResult, WalkStep,
 };
 use crate::relay::buffer::ScanOrder;
+use crate::relay::cursor::OwnerId;
 use crate::relay::directory::{Directory, Kept};
 use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
 use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
@@ -45,6 +46,10 @@ impl EventStore for MemoryStore<'_> {
             forgotten: directory.forgotten_arrival(),
             ..LossHorizon::default()
         }
+    }
+
+    fn has_forgotten_unread(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
+        Ok(self.directory.forgotten().has_unread(lowest, read_until))
     }
 
     fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::engine::service::CoreId;
 use crate::protocol::owners::{CoreNumbers, Owners};
 use crate::relay::buffer::{Key, Marks, Stored};
+use crate::relay::cursor::OwnerId;
 use crate::relay::event::Position;
 use crate::relay::filter::Filter;
 use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
@@ -195,6 +196,11 @@ pub(crate) struct MatchSummary {
 /// A place that holds events.
 pub(crate) trait EventStore {
     fn horizon(&self) -> LossHorizon;
+
+    /// Returns whether a forgotten session may have had an event above both `lowest` and its owner's `read_until`.
+    fn has_forgotten_unread(&self, _lowest: u64, _read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
+        Ok(true)
+    }
 
     /// Returns what is known of a session without reading its events. It may be called from within a visitor.
     fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>>;

@@ -13,12 +13,16 @@ use rusqlite::{OptionalExtension, params};
 use super::HistoryDatabase;
 use super::blocks::IndexBlock;
 use super::checksum::ERASED_SUM;
-use super::rows::{HistoryResult, PlaceOrder, RemovalCause, RemovedAmount, unsigned};
+use super::rows::{HistoryResult, PlaceOrder, RemovalCause, RemovedAmount, clamped, unsigned};
 use super::schema::PAGE_BYTES;
 use super::upkeep::STEP_BYTES;
 
 /// How many unconfirmed erasures are remembered.
 const HALF_ERASED_MAX: usize = 16;
+
+/// Identifies a core of one process, and so an entry of that process's cursors: the first key of the hash that assigned
+/// sessions to cores, and the core's number.
+pub(crate) type OwnerId = (u64, u16);
 
 /// An unfinished row of `erasure`.
 #[derive(Debug, Clone, Copy)]
@@ -33,16 +37,18 @@ struct PendingErasure {
 
 impl HistoryDatabase {
     /// Hides a session from all queries. Returns whether it had stored events. They stay in the files while
-    /// [`HistoryDatabase::is_erasing`].
-    pub(crate) fn begin_erasure(&mut self, name: &str) -> HistoryResult<bool> {
+    /// [`HistoryDatabase::is_erasing`]. `owner_at` returns the session's owner at an arrival number.
+    pub(crate) fn begin_erasure_of(&mut self, name: &str, owner_at: impl Fn(u64) -> OwnerId) -> HistoryResult<bool> {
         let session = self.read(|database| database.session(name))?;
         // The name of a session that retention has removed may be left too.
         if session.is_some() || self.has_remains {
             self.remove(|database| {
                 database.index_session(name)?;
                 if let Some(session) = database.session_row(name)? {
-                    let values = [session.id, session.digest.events(), session.last_arrival()].map(u64::cast_signed);
-                    database.connection.execute("REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3)", values)?;
+                    let (key, core) = owner_at(session.last_arrival());
+                    let values = [session.id, session.digest.events(), session.last_arrival(), key, core.into()];
+                    let replace = "REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3, ?4, ?5)";
+                    database.connection.execute(replace, values.map(u64::cast_signed))?;
                     database.forget_session(&session)?;
                 }
                 database.needs_scrub = true;
@@ -93,6 +99,27 @@ impl HistoryDatabase {
     /// Returns whether the session with this id was erased. Its row in `erasure` stays until its events expire.
     pub(super) fn is_erased(&self, id: u64) -> rusqlite::Result<bool> {
         self.connection.prepare_cached("SELECT 1 FROM erasure WHERE session = ?1")?.exists([id.cast_signed()])
+    }
+
+    /// Returns whether a forgotten session may have had an event above both `lowest` and its owner's `read_until`.
+    pub(crate) fn has_forgotten_unread(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> HistoryResult<bool> {
+        // Only the sessions that retention has removed are forgotten without a row in `erasure`.
+        if self.bounds.removed.max(self.thinned.until) > lowest {
+            return Ok(true);
+        }
+        let select = "SELECT last_arrival, owner_key, owner_core FROM erasure WHERE last_arrival > ?1";
+        let mut statement = self.connection.prepare_cached(select)?;
+        let mut rows = statement.query([clamped(lowest)])?;
+        let mut newest = 0;
+        while let Some(row) = rows.next()? {
+            let arrival = unsigned(row, 0)?;
+            newest = arrival.max(newest);
+            let owner = unsigned(row, 1).ok().zip(row.get(2).ok());
+            if arrival > owner.map_or(lowest, read_until) {
+                return Ok(true);
+            }
+        }
+        Ok(self.bounds.forgotten > newest.max(lowest))
     }
 
     /// Deletes the rows of the finished erasures whose events have expired.
@@ -186,6 +213,11 @@ impl HistoryDatabase {
         let bytes =
             self.connection.prepare_cached(&select)?.query_row([arrival.cast_signed()], |row| unsigned(row, 0))?;
         Ok(RemovedAmount { events: 1, bytes })
+    }
+
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn begin_erasure(&mut self, name: &str) -> HistoryResult<bool> {
+        self.begin_erasure_of(name, |_| OwnerId::default())
     }
 
     /// Takes all steps of an erasure.

@@ -62,6 +62,7 @@ pub(crate) use by_recency::OldestSearch;
 pub(crate) use checksum::StoredText;
 use chunks::ArrivalChunk;
 use digest::EventDigest;
+pub(crate) use erase::OwnerId;
 use index::UnindexedSession;
 use labels::LabelTable;
 pub(crate) use limits::RetentionLimits;

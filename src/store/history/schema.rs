@@ -14,7 +14,7 @@ pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never change a released migration. Add another.
 const MIGRATIONS: &[&str] =
-    &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0", INDEXES, SHARES];
+    &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0", INDEXES, SHARES, ERASED_OWNERS];
 pub(in crate::store) const NEWEST_SCHEMA: usize = MIGRATIONS.len();
 
 const TABLES: &str = "
@@ -135,6 +135,13 @@ const SHARES: &str = "
         PRIMARY KEY (segment, principal)
     ) STRICT, WITHOUT ROWID;
     CREATE TABLE thinning (principal INTEGER PRIMARY KEY, segment INTEGER NOT NULL) STRICT;
+";
+
+/// The two parts of an `OwnerId`. They are null for the erasures of earlier versions.
+const ERASED_OWNERS: &str = "
+    ALTER TABLE erasure ADD COLUMN owner_key INTEGER;
+    ALTER TABLE erasure ADD COLUMN owner_core INTEGER;
+    CREATE INDEX erasure_by_last_arrival ON erasure (last_arrival);
 ";
 
 /// The columns of a segment's table, which is named `event_` and its first arrival number. A segment of schema 2

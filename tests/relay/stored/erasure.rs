@@ -168,3 +168,31 @@ fn erasing_reaches_events_whose_index_entry_or_session_is_damaged() {
     assert!(!is_in_files(&directory, SECRET));
     assert_eq!(replay(&relay, &[]), other);
 }
+
+#[test]
+fn after_an_erasure_and_restarts_only_a_consumer_that_missed_an_erased_event_gets_a_gap() {
+    for (history, restarts_before) in [("on", 0), ("on", 2), ("off", 0), ("off", 2)] {
+        let directory = scratch_directory("history");
+        let snapshot = directory.join("relay.snapshot");
+        let settings = [("AEP_HISTORY", history), ("AEP_SNAPSHOT", snapshot.to_str().unwrap())];
+        let mut relay = start(&directory, 8, &settings);
+        let mut stream = CursorStream::now(&relay, "{}");
+        let [behind, complete, later] = [leaked(0), leaked(1), event("other", 0).build()].map(|event| {
+            relay.publish(&[event]);
+            stream.events(1);
+            stream.cursor.clone()
+        });
+        drop(stream);
+        for restart in 0..4 {
+            if restart == restarts_before {
+                assert_eq!(erase(&relay, SESSION).json()["erased"], true);
+            }
+            if restart >= restarts_before {
+                let gaps = |cursor: &String| CursorStream::resume(&relay, "{}", cursor).replay().gaps.len();
+                assert_eq!([&behind, &complete, &later].map(gaps), [1, 0, 0], "history {history}, restart {restart}");
+            }
+            assert!(relay.term().success());
+            relay = start(&directory, 4 - restart, &settings);
+        }
+    }
+}

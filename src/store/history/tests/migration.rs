@@ -76,3 +76,22 @@ pub(super) fn check_migration_on_a_full_disk() {
     assert!(errors.iter().any(|error| error.contains("start again to continue")), "{errors:?}");
     assert_eq!(contents(&database), expected);
 }
+
+#[test]
+fn schema_4_is_migrated_and_its_erasures_count_for_every_owner() {
+    let directory = released("");
+    let mut database = open(&directory, LIMITS).unwrap();
+    assert_eq!(database.erase("newest"), Ok(true));
+    let contents = |database: &HistoryDatabase| (database.bounds(), scanned(database, 0, &EveryEvent));
+    let (expected, erased) = (contents(&database), database.bounds().forgotten);
+    assert_eq!(database.has_forgotten_unread(erased - 1, &|_| erased), Ok(false));
+    let downgrade = "DROP INDEX erasure_by_last_arrival;
+                     ALTER TABLE erasure DROP COLUMN owner_key;
+                     ALTER TABLE erasure DROP COLUMN owner_core;
+                     PRAGMA user_version = 4";
+    database.connection.execute_batch(downgrade).unwrap();
+    drop(database);
+    let database = open(&directory, LIMITS).unwrap();
+    assert_eq!(contents(&database), expected);
+    assert_eq!(database.has_forgotten_unread(erased - 1, &|_| erased), Ok(true));
+}
