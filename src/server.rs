@@ -49,11 +49,12 @@ use crate::gateway::openapi::DescribedListener;
 use crate::gateway::{Gateway, GatewayConfig, LiveSettings, OneOf, Protocols};
 use crate::ops::auth::Access;
 use crate::ops::config::Config;
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::{CoreMetrics, Metrics};
 use crate::ops::vitals::LifePhase;
 use crate::protocol::leased::{Leased, TermMail};
 use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
+use crate::store::history::HistoryAbsence;
 use admin::{ADMIN, AdminEngine};
 use devices::{ACCOUNTS, DeviceThreads, OpenDevices, PUSH};
 use failover::{Failover, LEASE, LeaseThread};
@@ -88,6 +89,8 @@ struct StartedRelay {
     store: Option<JoinHandle<()>>,
     /// The history thread and the thread that deletes old snapshots. They end after the cores.
     history: Vec<JoinHandle<()>>,
+    /// Set if the history is off, with the metrics that show whether it has missed events.
+    absence: Option<(HistoryAbsence, Vec<Arc<CoreMetrics>>)>,
     lease: Option<LeaseThread>,
     devices: Option<DeviceThreads>,
     cluster: cluster::ClusterMembership,
@@ -153,6 +156,8 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     });
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
     let (mut relays, shared, snapshot) = create_relays(&config, &metrics);
+    let absence = history::begin_absence(&config, &mut relays);
+    let absence = absence.map(|absence| (absence, (0..config.cores).map(|core| metrics.core(core)).collect()));
     let history = history.map(|database| {
         history::start(database, &config, (&mut relays, &shared), (bound.address(), bound.poster()), &metrics)
     });
@@ -187,6 +192,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
         reloader,
         store,
         history,
+        absence,
         lease,
         devices,
         admin,
@@ -328,7 +334,7 @@ impl StartedRelay {
     /// Blocks until the cores have been told to stop and have drained. Then writes the snapshot, closes the databases
     /// and stops the other threads.
     fn wait(self) -> ShutdownReport {
-        let Self { engine, cluster, store, history, lease, devices, admin, snapshot, watchdog, .. } = self;
+        let Self { engine, cluster, store, history, absence, lease, devices, admin, snapshot, watchdog, .. } = self;
         let outcome = engine.join();
         drop(lease);
         cluster.leave();
@@ -337,6 +343,12 @@ impl StartedRelay {
         let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared }| {
             snapshot::save(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
         });
+        if let Some((absence, cores)) = absence
+            && cores.iter().all(|core| core.events_in.get() == 0)
+        {
+            // A failure only causes a needless gap notice.
+            let _still_listed = absence.withdraw();
+        }
         drop(admin);
         // A panic of the store has already been reported.
         store.map(JoinHandle::join);

@@ -132,6 +132,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "server/snapshot.rs",
             "store/backup.rs",
             "store/directory.rs",
+            "store/history/absence.rs",
             "store/accounts/policy.rs",
             "store/postgres/tls.rs",
             "commands/client/hook/",

@@ -490,3 +490,56 @@ fn healthz_counts_the_stored_sessions_through_a_restart_an_erasure_and_expiry() 
     assert!(relay.term().success());
     assert_eq!(start(&directory, 2, &[]).health()["sessions"], 0);
 }
+
+/// Takes a cursor, calls `while_off` with a function that starts the relay without its history, and resumes the cursor.
+/// Returns the numbers of gaps and of events.
+fn resume_after_history_was_off(has_snapshot: bool, while_off: impl FnOnce(&dyn Fn() -> Relay)) -> (usize, usize) {
+    let directory = scratch_directory("history");
+    let path = directory.join("relay.snapshot");
+    let start = |history| {
+        let settings = [("AEP_HISTORY", history), ("AEP_SNAPSHOT", path.to_str().unwrap())];
+        start(&directory, 2, &settings[..=usize::from(has_snapshot)])
+    };
+    let mut relay = start("on");
+    relay.publish(&numbered("s", 0..1));
+    let cursor = cursor_now(&relay);
+    assert!(relay.term().success());
+    while_off(&|| start("off"));
+    let later = cursor_now(&start("on"));
+    let relay = start("on");
+    assert_eq!(CursorStream::resume(&relay, "{}", &later).replay(), replayed(&[], &[]));
+    let replay = CursorStream::resume(&relay, r#"{"session":"s"}"#, &cursor).replay();
+    (replay.gaps.len(), replay.events.len())
+}
+
+#[test]
+fn a_cursor_gets_a_gap_only_if_events_were_lost_while_the_history_was_off() {
+    let publish = |relay: Relay, seq| {
+        relay.publish(&[event("s", seq).build()]);
+        relay
+    };
+    let stop = |mut relay: Relay| assert!(relay.term().success());
+    assert_eq!(resume_after_history_was_off(false, |start| stop(start())), (0, 0));
+    for has_snapshot in [false, true] {
+        let stopped = resume_after_history_was_off(has_snapshot, |start| {
+            stop(publish(start(), 1));
+            stop(start());
+        });
+        assert_eq!(stopped, if has_snapshot { (0, 1) } else { (1, 0) });
+        let killed = resume_after_history_was_off(has_snapshot, |start| {
+            publish(start(), 1).kill();
+            stop(publish(start(), 2));
+        });
+        assert_eq!(killed, (1, usize::from(has_snapshot)));
+    }
+}
+
+#[test]
+fn another_relay_in_the_directory_of_a_running_history_causes_no_gap() {
+    let directory = scratch("history");
+    let mut relay = start(&directory, 2, &[]);
+    let cursor = cursor_now(&relay);
+    start(&directory, 2, &[("AEP_HISTORY", "off")]).publish(&numbered("s", 0..1));
+    assert!(relay.term().success());
+    assert_eq!(CursorStream::resume(&start(&directory, 2, &[]), "{}", &cursor).replay(), replayed(&[], &[]));
+}

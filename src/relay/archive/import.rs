@@ -31,13 +31,9 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
         }
     }
     events.sort_by_key(|(arrival, ..)| *arrival);
-    if !is_unused && !events.is_empty() && lost > 0 {
+    if !is_unused && lost > 0 {
         // The relay has run without its history, and has evicted events. Earlier cursors must get a gap notice.
-        database.write(|database| {
-            database.skip_to(database.bounds().last + 1);
-            database.record_loss(database.bounds().last);
-            Ok(())
-        })?;
+        database.record_loss_now()?;
     }
     let (mut parser, mut count) = (Parser::lenient(first.shared.fingerprinter.clone()), 0);
     let mut label = String::new();

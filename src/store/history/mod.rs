@@ -11,6 +11,7 @@
 //!
 //! Invariant: outside a transaction, the fields of [`HistoryDatabase`] agree with the file, unless `is_stale` is set.
 
+mod absence;
 mod append;
 mod backup;
 mod blocks;
@@ -55,6 +56,7 @@ use rusqlite::{Connection, params};
 use super::StoreError;
 use super::directory::{self, DataDirectory};
 use crate::base::mutex::lock;
+pub(crate) use absence::HistoryAbsence;
 pub(super) use backup::{mark_copy, open_original};
 pub(crate) use by_arrival::ScannedEvent;
 pub(crate) use by_position::ScannedPlace;

@@ -1,0 +1,82 @@
+//! `history.off`, which lists the relay processes that have run beside an unused `history.db`.
+//!
+//! The history lacks their events, so earlier cursors need a gap notice. A process adds its id before it accepts an
+//! event, because it may crash. Each line has one id in hexadecimal.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use super::{HISTORY_FILE, HistoryDatabase, HistoryResult, LOCK};
+use crate::store::{StoreError, directory};
+
+const ABSENCE_FILE: &str = "history.off";
+
+fn line_of(process: u64) -> String {
+    format!("{process:012x}\n")
+}
+
+/// This process's entry in the file.
+#[derive(Debug)]
+pub(crate) struct HistoryAbsence {
+    path: PathBuf,
+    process: u64,
+}
+
+impl HistoryAbsence {
+    /// Adds a process to the file, if `data_dir` has a history that no other relay is using.
+    pub(crate) fn record(data_dir: &Path, process: u64) -> Result<Option<Self>, StoreError> {
+        if !data_dir.join(HISTORY_FILE).exists() || directory::is_locked(&data_dir.join(LOCK)) {
+            return Ok(None);
+        }
+        let path = data_dir.join(ABSENCE_FILE);
+        directory::create_private(&path)?;
+        let append = || {
+            let mut file = File::options().append(true).open(&path)?;
+            file.write_all(line_of(process).as_bytes())?;
+            file.sync_all()?;
+            File::open(data_dir)?.sync_all()
+        };
+        append().map_err(|error| StoreError::Directory(path.clone(), error))?;
+        Ok(Some(Self { path, process }))
+    }
+
+    /// Removes the entry of a process that has received no event, unless another entry follows it.
+    pub(crate) fn withdraw(self) -> io::Result<()> {
+        match fs::read_to_string(&self.path)?.strip_suffix(&line_of(self.process)) {
+            Some("") => fs::remove_file(&self.path),
+            Some(earlier) => File::options().write(true).open(&self.path)?.set_len(earlier.len() as u64),
+            None => Ok(()),
+        }
+    }
+}
+
+impl HistoryDatabase {
+    /// Records a loss if the file lists a process that is not among `imported`, and then deletes the file. Returns
+    /// whether it did record one.
+    pub(crate) fn end_absence(&mut self, imported: &[u64]) -> HistoryResult<bool> {
+        let path = self.directory.path_of(ABSENCE_FILE);
+        if !path.exists() {
+            return Ok(false);
+        }
+        // A full disk leaves an empty file. Like an unreadable one, it stands for an unknown process.
+        let listed = fs::read_to_string(&path).unwrap_or_default();
+        let is_imported = |line: &str| u64::from_str_radix(line, 16).is_ok_and(|process| imported.contains(&process));
+        let has_loss = listed.is_empty() || !listed.lines().all(is_imported);
+        if has_loss {
+            self.record_loss_now()?;
+            self.sync()?;
+        }
+        fs::remove_file(&path).map_err(|error| StoreError::Directory(path, error))?;
+        Ok(has_loss)
+    }
+
+    /// Commits a loss that follows every stored event, so that all earlier cursors get a gap notice.
+    pub(crate) fn record_loss_now(&mut self) -> HistoryResult<()> {
+        self.write(|database| {
+            database.skip_to(database.bounds.last + 1);
+            database.record_loss(database.bounds.last);
+            Ok(())
+        })
+    }
+}
