@@ -16,23 +16,23 @@ use crate::base::text;
 pub(crate) struct AuthSettings {
     pub(crate) tokens: Vec<NamedToken>,
     pub(crate) issuers: Vec<Arc<JwtSettings>>,
-    /// The rates of single principals, by name.
-    pub(crate) rates: BTreeMap<String, PublishRates>,
+    /// The limits of single principals, by name.
+    pub(crate) limits: BTreeMap<String, PrincipalLimits>,
 }
 
 impl AuthSettings {
     /// Returns warnings about settings that are valid, but probably mistakes.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.open_issuers().chain(self.literal_placeholders()).chain(self.unused_rates())
+        self.open_issuers().chain(self.literal_placeholders()).chain(self.unused_limits())
     }
 
     /// Returns a warning for each limit that names neither a configured token nor a subject of a configured issuer.
-    fn unused_rates(&self) -> impl Iterator<Item = String> {
+    fn unused_limits(&self) -> impl Iterator<Item = String> {
         let is_possible = |name: &str| {
             self.tokens.iter().any(|token| name.strip_prefix("token:") == Some(&token.name))
                 || self.issuers.iter().any(|issuer| name.starts_with(&issuer.principal_prefix))
         };
-        self.rates.keys().filter(move |name| !is_possible(name)).map(|name| {
+        self.limits.keys().filter(move |name| !is_possible(name)).map(|name| {
             format!("auth.limit {name:?} applies to no client; use the name that the admin API lists at /principals")
         })
     }
@@ -206,12 +206,12 @@ pub(crate) fn is_protected(url: &str) -> bool {
 
 /// The events and bytes that a principal may publish per second. `None` means that no limit is set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct PublishRates {
+pub(crate) struct PrincipalLimits {
     pub(crate) events: Option<usize>,
     pub(crate) bytes: Option<usize>,
 }
 
-impl PublishRates {
+impl PrincipalLimits {
     pub(crate) const EVENTS_MAX: usize = 100_000_000;
     pub(crate) const BYTES_MAX: usize = 1 << 30;
 }
@@ -221,7 +221,7 @@ impl PublishRates {
 pub(crate) struct ClientLimits {
     pub(crate) principal_connections: Option<usize>,
     pub(crate) address_connections: Option<usize>,
-    pub(crate) principal_rates: PublishRates,
+    pub(crate) principal: PrincipalLimits,
     pub(crate) proxies: TrustedProxies,
 }
 

@@ -34,14 +34,14 @@ pub(super) fn start(
 ) -> Result<(), String> {
     let (vitals, feature_metrics) = (Arc::clone(vitals), metrics.thread_features(thread));
     link.authority.report_to(KeyReport { vitals, metrics: metrics.thread(thread), feature_metrics });
-    apply_rates(link, config);
+    apply_limits(link, config);
     apply(link, config)
 }
 
-/// Applies the configuration's publishing rates, also to connections that are already open.
-pub(super) fn apply_rates(link: &AuthLink, config: &Config) {
-    let rates = config.auth.as_ref().map(|auth| auth.rates.clone()).unwrap_or_default();
-    link.authority.usage.principals.set_rates(config.clients.principal_rates, rates);
+/// Applies the configuration's limits per principal. The rates also affect open connections.
+pub(super) fn apply_limits(link: &AuthLink, config: &Config) {
+    let limits = config.auth.as_ref().map(|auth| auth.limits.clone()).unwrap_or_default();
+    link.authority.usage.principals.set_limits(config.clients.principal, limits);
 }
 
 /// Makes the configuration's tokens valid, and starts the JWT threads when they are first needed. Keys are fetched

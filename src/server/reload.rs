@@ -185,7 +185,7 @@ impl ConfigReloader {
             applied.map_err(|problem| ReloadError::Wrong(ConfigError::new(problem)))?;
         }
         if !changed.is_empty() {
-            auth::apply_rates(&self.auth, &config);
+            auth::apply_limits(&self.auth, &config);
             self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
             self.live.set_core_settings(config.core_settings.clone());
             self.cores.reload();

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use crate::base::log_throttle::LogThrottle;
 use crate::base::mutex::lock;
 use crate::base::time::Now;
-use crate::ops::scoped::PublishRates;
+use crate::ops::scoped::PrincipalLimits;
 pub(crate) use stages::{OldestSessions, SessionStage};
 use usage::MAIN_NAME;
 pub(crate) use usage::{PrincipalUsage, UsageReport};
@@ -58,16 +58,16 @@ struct PrincipalRegistry {
     by_name: HashMap<Arc<str>, Arc<PrincipalUsage>>,
     /// The size of `by_name` at which unused principals are next removed.
     sweep_at: usize,
-    default_rates: PublishRates,
-    rates: BTreeMap<String, PublishRates>,
+    default_limits: PrincipalLimits,
+    limits: BTreeMap<String, PrincipalLimits>,
     /// The bytes in the stored history of the principals that have most, by key.
     history_bytes: HashMap<u64, u64>,
 }
 
 impl PrincipalRegistry {
-    fn rates_of(&self, name: &str) -> PublishRates {
-        let (own, default) = (self.rates.get(name).copied().unwrap_or_default(), self.default_rates);
-        PublishRates { events: own.events.or(default.events), bytes: own.bytes.or(default.bytes) }
+    fn limits_of(&self, name: &str) -> PrincipalLimits {
+        let (own, default) = (self.limits.get(name).copied().unwrap_or_default(), self.default_limits);
+        PrincipalLimits { events: own.events.or(default.events), bytes: own.bytes.or(default.bytes) }
     }
 }
 
@@ -119,16 +119,16 @@ impl PrincipalTable {
         }
         let name = Arc::<str>::from(name);
         let usage = Arc::new(PrincipalUsage::new(Arc::clone(&name), Arc::clone(&self.rate_warnings)));
-        usage.set_rates(registry.rates_of(&name));
+        usage.set_limits(registry.limits_of(&name));
         registry.by_name.insert(name, Arc::clone(&usage));
         usage
     }
 
-    /// Sets the rates of all principals, including those that are connected. `rates` overrides `default_rates`.
-    pub(crate) fn set_rates(&self, default_rates: PublishRates, rates: BTreeMap<String, PublishRates>) {
+    /// Sets the limits of all principals, including those that are connected. `limits` overrides `default_limits`.
+    pub(crate) fn set_limits(&self, default_limits: PrincipalLimits, limits: BTreeMap<String, PrincipalLimits>) {
         let mut registry = lock(&self.registry);
-        (registry.default_rates, registry.rates) = (default_rates, rates);
-        registry.by_name.values().for_each(|usage| usage.set_rates(registry.rates_of(usage.name())));
+        (registry.default_limits, registry.limits) = (default_limits, limits);
+        registry.by_name.values().for_each(|usage| usage.set_limits(registry.limits_of(usage.name())));
     }
 
     /// Changes the sessions and the bytes that a principal holds in the replay buffers.
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn many_subjects_do_not_grow_the_table_or_displace_those_in_use() {
         let table = PrincipalTable::default();
-        table.set_rates(PublishRates { events: Some(1), bytes: None }, BTreeMap::new());
+        table.set_limits(PrincipalLimits { events: Some(1), bytes: None }, BTreeMap::new());
         table.add_held(&table.usage_of("holds"), 1, 1);
         table.set_history_bytes([(table.usage_of("stored").key(), 1)].into());
         assert_eq!(table.usage_of("owes").try_charge(9, 0, Now(0)), Ok(()));

@@ -12,7 +12,7 @@ use super::rate::RateLimiter;
 use super::stages::OldestSessions;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
-use crate::ops::scoped::PublishRates;
+use crate::ops::scoped::PrincipalLimits;
 
 /// The name under which everything without a scoped token is counted. No scoped principal can have it.
 pub(super) const MAIN_NAME: &str = "AEP_TOKEN";
@@ -68,9 +68,9 @@ impl PrincipalUsage {
         self.key
     }
 
-    pub(super) fn set_rates(&self, rates: PublishRates) {
-        self.event_rate.set_limit(rates.events);
-        self.byte_rate.set_limit(rates.bytes);
+    pub(super) fn set_limits(&self, limits: PrincipalLimits) {
+        self.event_rate.set_limit(limits.events);
+        self.byte_rate.set_limit(limits.bytes);
     }
 
     /// Charges a whole request if both rates allow anything now. Otherwise returns when to try again.

@@ -11,7 +11,7 @@ use crate::base::text;
 use crate::ops::auth::{Token, hash};
 use crate::ops::config::setting::value::{parse_bytes, parse_integer};
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
-use crate::ops::scoped::{AuthSettings, NamedToken, PublishRates};
+use crate::ops::scoped::{AuthSettings, NamedToken, PrincipalLimits};
 use crate::wire::json;
 
 /// Large enough for a bundle of all public CAs.
@@ -37,7 +37,7 @@ pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Op
     Ok(Some(AuthSettings {
         tokens: tokens.iter().map(|token| reader.token(token)).collect::<Result<_, _>>()?,
         issuers: table.get("jwt").map(|jwt| reader.issuers(jwt)).transpose()?.unwrap_or_default(),
-        rates: reader.rates(table.get("limit"))?,
+        limits: reader.limits(table.get("limit"))?,
     }))
 }
 
@@ -65,8 +65,8 @@ impl AuthReader<'_> {
     }
 
     /// Reads the `[[auth.limit]]` entries.
-    fn rates(&self, node: Option<&TomlNode<'_>>) -> Result<BTreeMap<String, PublishRates>, ConfigError> {
-        let mut rates = BTreeMap::new();
+    fn limits(&self, node: Option<&TomlNode<'_>>) -> Result<BTreeMap<String, PrincipalLimits>, ConfigError> {
+        let mut limits = BTreeMap::new();
         for entry in self.list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")? {
             let table = self.table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate"])?;
             let rate = |key: &str, unit: &str, parse: fn(&str) -> Option<usize>, max: usize| {
@@ -77,13 +77,13 @@ impl AuthReader<'_> {
                 };
                 table.get(key).map(read).transpose()
             };
-            let events = rate("rate", "events", parse_integer, PublishRates::EVENTS_MAX)?;
-            let bytes = rate("byte-rate", "bytes", parse_bytes, PublishRates::BYTES_MAX)?;
-            if rates.insert(self.string(entry, "principal")?, PublishRates { events, bytes }).is_some() {
+            let events = rate("rate", "events", parse_integer, PrincipalLimits::EVENTS_MAX)?;
+            let bytes = rate("byte-rate", "bytes", parse_bytes, PrincipalLimits::BYTES_MAX)?;
+            if limits.insert(self.string(entry, "principal")?, PrincipalLimits { events, bytes }).is_some() {
                 return Err(self.error(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
             }
         }
-        Ok(rates)
+        Ok(limits)
     }
 
     fn table<'n, 't>(&self, node: &'n TomlNode<'t>, name: &str, keys: &[&str]) -> Result<&'n DeTable<'t>, ConfigError> {

@@ -3,9 +3,9 @@
 use super::{SettingKind, SettingRow};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::proxies::TrustedProxies;
-use crate::ops::scoped::{ClientLimits, PublishRates};
+use crate::ops::scoped::{ClientLimits, PrincipalLimits};
 
-const LIMIT_MAX: usize = PublishRates::EVENTS_MAX;
+const LIMIT_MAX: usize = PrincipalLimits::EVENTS_MAX;
 
 pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     limit(
@@ -73,11 +73,11 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<ClientL
         ));
     }
     let flag = "principal-byte-rate";
-    let byte_rate = settings.given(flag).map(|_| settings.bytes(flag, 1, 1..=PublishRates::BYTES_MAX, ""));
+    let byte_rate = settings.given(flag).map(|_| settings.bytes(flag, 1, 1..=PrincipalLimits::BYTES_MAX, ""));
     Ok(ClientLimits {
         principal_connections: limit("principal-connections")?,
         address_connections: limit("address-connections")?,
-        principal_rates: PublishRates { events: limit("principal-rate")?, bytes: byte_rate.transpose()? },
+        principal: PrincipalLimits { events: limit("principal-rate")?, bytes: byte_rate.transpose()? },
         proxies,
     })
 }
