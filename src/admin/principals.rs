@@ -11,10 +11,11 @@ use crate::wire::url::Target;
 pub(super) const PATH: &str = "/principals";
 
 /// The values of `sort`. The first is the default.
-const SORT_KEYS: [(&str, UsageMeasure); 7] = [
+const SORT_KEYS: [(&str, UsageMeasure); 8] = [
     ("bytes", |report| report.bytes),
     ("events", |report| report.events),
     ("rate_limited", |report| report.rate_limited),
+    ("connections", |report| report.connections),
     ("sessions", |report| report.sessions),
     ("buffer_bytes", |report| report.buffer_bytes),
     ("history_bytes", |report| report.history_bytes),

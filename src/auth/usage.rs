@@ -1,4 +1,4 @@
-//! Counts connections per principal and per address.
+//! Counts connections per address, and holds the table of principals.
 //!
 //! A core takes a lock here only when a limit is set and a stream or WebSocket opens or closes.
 
@@ -12,22 +12,15 @@ use crate::ops::scoped::ClientLimits;
 
 #[derive(Debug, Default)]
 pub(crate) struct ClientUsage {
-    /// The limits at startup. The current rates are in `principals`.
+    /// The limits at startup. The current limits of principals are in `principals`.
     pub(crate) limits: ClientLimits,
-    connections: Mutex<HashMap<ClientKey, usize>>,
+    connections: Mutex<HashMap<IpAddr, usize>>,
     pub(crate) principals: Arc<PrincipalTable>,
-}
-
-/// What connections are counted by.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum ClientKey {
-    Principal(Arc<str>),
-    Address(IpAddr),
 }
 
 /// Counts one connection until it is dropped.
 #[derive(Debug)]
-pub(crate) struct ConnectionPermit(Arc<ClientUsage>, ClientKey);
+pub(crate) struct ConnectionPermit(Arc<ClientUsage>, IpAddr);
 
 impl ClientUsage {
     pub(crate) fn new(limits: ClientLimits, principals: Arc<PrincipalTable>) -> Self {
@@ -35,23 +28,23 @@ impl ClientUsage {
     }
 
     /// Counts a connection, unless the client already has `max` of them.
-    pub(crate) fn connect(self: &Arc<Self>, key: ClientKey, max: usize) -> Option<ConnectionPermit> {
+    pub(crate) fn connect(self: &Arc<Self>, address: IpAddr, max: usize) -> Option<ConnectionPermit> {
         let mut connections = lock(&self.connections);
-        let count = connections.entry(key.clone()).or_default();
+        let count = connections.entry(address).or_default();
         (*count < max).then(|| {
             *count += 1;
-            ConnectionPermit(Arc::clone(self), key)
+            ConnectionPermit(Arc::clone(self), address)
         })
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let Self(usage, key) = self;
+        let Self(usage, address) = self;
         let mut connections = lock(&usage.connections);
-        match connections.get_mut(key) {
+        match connections.get_mut(address) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(connections.remove(key)),
+            _ => drop(connections.remove(address)),
         }
     }
 }

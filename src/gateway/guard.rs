@@ -13,10 +13,11 @@ use tracing::debug;
 
 use crate::auth::jwt::{TokenFault, is_jwt};
 use crate::auth::policy::ScopedToken;
-use crate::auth::usage::{ClientKey, ClientUsage, ConnectionPermit};
+use crate::auth::usage::{ClientUsage, ConnectionPermit};
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, ConnName, ConnectionKind, Outbox, Response};
 use crate::ops::metrics::Endpoint;
+use crate::ops::principals::PrincipalPermit;
 use crate::protocol::AccessRefusal;
 use crate::protocol::body::BodyKind;
 use crate::protocol::by_conn::ByConn;
@@ -30,6 +31,13 @@ use tokens::{AuthLink, DeferredToken, TokenResolver};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of connection slots that one event loop iteration checks.
 const CHECKS_PER_TURN: u32 = 1024;
+
+const ADDRESS_FULL: &str = "AEP_ADDRESS_CONNECTIONS: too many connections from this IP address; close one and retry";
+const PRINCIPAL_FULL: &str =
+    "AEP_PRINCIPAL_CONNECTIONS: too many connections for this token or JWT subject; close one and retry";
+
+/// Counts a connection for its principal, and for its address if that has a limit.
+type Permits = (PrincipalPermit, Option<ConnectionPermit>);
 
 /// A refusal, and the header that explains it.
 #[derive(Debug)]
@@ -69,7 +77,7 @@ struct GuardedRequest {
     is_long_lived: bool,
     /// Whether the request's body, if any, consists of events.
     has_events: bool,
-    _permits: Vec<ConnectionPermit>,
+    _permits: Option<Permits>,
 }
 
 /// A connection's token and permits, on their way to another core.
@@ -147,34 +155,34 @@ impl ClientGuard {
                 endpoint,
                 Some(Endpoint::Stream | Endpoint::Socket | Endpoint::SessionEvents | Endpoint::DeviceSocket)
             );
-        let (limits, mut permits) = (&self.usage.limits, Vec::new());
-        let connect = |key, max, detail| self.usage.connect(key, max).ok_or_else(|| Denial::over_limit(detail, 0));
-        if let Some(max) = limits.address_connections.filter(|_| is_long_lived)
-            && let Some(address) =
-                limits.proxies.client(out.peer(conn).map(|peer| peer.ip()), head.fields_named("x-forwarded-for"))
-        {
-            permits.push(connect(
-                ClientKey::Address(address),
-                max,
-                "AEP_ADDRESS_CONNECTIONS: too many connections from this IP address; close one and retry",
-            )?);
-        }
-        if let Some(token) = token.as_ref().filter(|_| is_long_lived) {
-            if let Some(max) = limits.principal_connections {
-                let key = ClientKey::Principal(Arc::clone(&token.principal.name));
-                permits.push(connect(
-                    key,
-                    max,
-                    "AEP_PRINCIPAL_CONNECTIONS: too many connections for this token or JWT subject; close one and \
-                     retry",
-                )?);
-            }
-            self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
-        }
-        if token.is_some() || !permits.is_empty() {
+        let permits = is_long_lived.then(|| self.count_connection(out, conn, head, token.as_deref())).transpose()?;
+        if is_long_lived || token.is_some() {
             self.requests.insert(conn, GuardedRequest { token, is_long_lived, has_events, _permits: permits });
         }
         Ok(())
+    }
+
+    /// Counts a stream or WebSocket for its address and its principal.
+    fn count_connection(
+        &mut self,
+        out: &dyn Outbox,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+        token: Option<&ScopedToken>,
+    ) -> Result<Permits, Denial> {
+        let (limits, mut by_address) = (&self.usage.limits, None);
+        if let Some(max) = limits.address_connections
+            && let Some(address) =
+                limits.proxies.client(out.peer(conn).map(|peer| peer.ip()), head.fields_named("x-forwarded-for"))
+        {
+            by_address = Some(self.usage.connect(address, max).ok_or_else(|| Denial::over_limit(ADDRESS_FULL, 0))?);
+        }
+        let principal = token.map_or(self.usage.principals.main(), |token| &token.principal.usage);
+        let by_principal = principal.connect().ok_or_else(|| Denial::over_limit(PRINCIPAL_FULL, 0))?;
+        if let Some(token) = token {
+            self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
+        }
+        Ok((by_principal, by_address))
     }
 
     /// Checks that the token is still valid after an upload, and charges the body's lines and bytes to its principal.

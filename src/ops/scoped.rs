@@ -204,11 +204,13 @@ pub(crate) fn is_protected(url: &str) -> bool {
     url.starts_with("https://") || ["http://localhost", "http://127.0.0.1", "http://[::1]"].into_iter().any(is_local)
 }
 
-/// The events and bytes that a principal may publish per second. `None` means that no limit is set.
+/// The events and bytes that a principal may publish per second, and its streams and WebSockets. `None` means that no
+/// limit is set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct PrincipalLimits {
     pub(crate) events: Option<usize>,
     pub(crate) bytes: Option<usize>,
+    pub(crate) connections: Option<usize>,
 }
 
 impl PrincipalLimits {
@@ -219,7 +221,6 @@ impl PrincipalLimits {
 /// Limits for each client. `None` means unlimited.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClientLimits {
-    pub(crate) principal_connections: Option<usize>,
     pub(crate) address_connections: Option<usize>,
     pub(crate) principal: PrincipalLimits,
     pub(crate) proxies: TrustedProxies,

@@ -355,3 +355,26 @@ fn metrics_name_at_most_ten_principals_and_escape_their_names() {
     assert_eq!(admin(&server, "/principals?q=u2").json()["principals"].as_array().unwrap().len(), 11);
     assert_eq!(admin(&server, "/principals?sort=size").status, 400);
 }
+
+#[test]
+fn connections_are_listed_by_principal_and_a_reload_limits_them() {
+    let server = start("", 4);
+    let mut leaked: Vec<_> = (0..3).map(|_| server.stream(HEAVY, &[])).collect();
+    let _agent = server.socket(LIGHT, "a");
+    let listed = heaviest(&server, "connections");
+    assert_eq!((&listed["principal"], &listed["connections"]), (&json!("token:one"), &json!(3)));
+    let metrics = server.ask(HEAVY, "GET /metrics", "").text();
+    assert!(metrics.contains(r#"aep_relay_principal_connections{principal="token:two"} 1"#));
+
+    server.reload(&config("principal-connections = 2"));
+    assert_eq!([HEAVY, LIGHT].map(|token| server.status(token, "GET /stream")), [429, 200]);
+    let question = ask_question(&server, LIGHT);
+    leaked.iter_mut().for_each(|stream| stream.expect(&[&question]));
+
+    server.reload(&(config("principal-connections = 2") + "[[auth.limit]]\nprincipal = 'token:one'\nconnections = 4"));
+    let fourth = server.socket(HEAVY, "a");
+    assert_eq!(server.status(HEAVY, "GET /stream"), 429);
+    assert_eq!(heaviest(&server, "connections")["max_connections"], 4);
+    fourth.close();
+    wait_until("the connection is no longer counted", || heaviest(&server, "connections")["connections"] == 3);
+}

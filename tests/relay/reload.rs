@@ -309,8 +309,8 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let reloadable: BTreeSet<&str> =
         checked.lines().filter(|line| line.ends_with(" reload")).filter_map(|line| line.split(' ').next()).collect();
     let tested = BOUNDS.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
-    // `write_delay.rs` tests the write delay, and `tests/auth/fairness.rs` the rates.
-    let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate"]);
+    // `write_delay.rs` tests the write delay, and `tests/auth/fairness.rs` the limits per principal.
+    let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate", "principal-connections"]);
     // `affinity.rs` tests the session affinity.
     let tested = tested.chain(["session-affinity"]);
     // `tls.rs` tests the certificate, and `tests/auth` the `[auth]` table.

@@ -21,7 +21,8 @@ use crate::ops::principals::{UsageMeasure, top};
 /// Each metric by principal has series for at most this many, those with the highest values. The help texts name it.
 const PRINCIPALS_MAX: usize = 10;
 /// The name, help and value of each gauge by principal.
-const PRINCIPAL_GAUGES: [(&str, &str, UsageMeasure); 3] = [
+const PRINCIPAL_GAUGES: [(&str, &str, UsageMeasure); 4] = [
+    ("principal_connections", "Streams and WebSockets, for the top 10 principals.", |report| report.connections),
     ("principal_sessions", "Sessions in memory, for the top 10 principals.", |report| report.sessions),
     ("principal_buffer_bytes", "Replay buffer bytes, for the top 10 principals.", |report| report.buffer_bytes),
     ("principal_history_bytes", "Stored history bytes, for the top 10 principals.", |report| report.history_bytes),

@@ -19,7 +19,7 @@ use crate::base::time::Now;
 use crate::ops::scoped::PrincipalLimits;
 pub(crate) use stages::{OldestSessions, SessionStage};
 use usage::MAIN_NAME;
-pub(crate) use usage::{PrincipalUsage, UsageReport};
+pub(crate) use usage::{PrincipalPermit, PrincipalUsage, UsageReport};
 
 /// A principal that holds at most a limit divided by this is not singled out. Otherwise a client with two sessions
 /// would lose one to the abandoned sessions of clients that have one each.
@@ -67,7 +67,11 @@ struct PrincipalRegistry {
 impl PrincipalRegistry {
     fn limits_of(&self, name: &str) -> PrincipalLimits {
         let (own, default) = (self.limits.get(name).copied().unwrap_or_default(), self.default_limits);
-        PrincipalLimits { events: own.events.or(default.events), bytes: own.bytes.or(default.bytes) }
+        PrincipalLimits {
+            events: own.events.or(default.events),
+            bytes: own.bytes.or(default.bytes),
+            connections: own.connections.or(default.connections),
+        }
     }
 }
 
@@ -225,7 +229,7 @@ mod tests {
     #[test]
     fn many_subjects_do_not_grow_the_table_or_displace_those_in_use() {
         let table = PrincipalTable::default();
-        table.set_limits(PrincipalLimits { events: Some(1), bytes: None }, BTreeMap::new());
+        table.set_limits(PrincipalLimits { events: Some(1), ..PrincipalLimits::default() }, BTreeMap::new());
         table.add_held(&table.usage_of("holds"), 1, 1);
         table.set_history_bytes([(table.usage_of("stored").key(), 1)].into());
         assert_eq!(table.usage_of("owes").try_charge(9, 0, Now(0)), Ok(()));

@@ -28,6 +28,10 @@ pub(crate) struct PrincipalUsage {
     bytes: AtomicU64,
     rate_limited: AtomicU64,
     evictions: AtomicU64,
+    /// The open streams and WebSockets.
+    connections: AtomicU64,
+    /// 0 if they are unlimited.
+    connections_max: AtomicU64,
     /// Indexed by [`BufferLimit`](super::BufferLimit). Changed only under the lock of the ranking.
     pub(super) held: [AtomicU64; 2],
     pub(crate) oldest: OldestSessions,
@@ -42,12 +46,24 @@ pub(crate) struct UsageReport {
     pub(crate) events: u64,
     pub(crate) bytes: u64,
     pub(crate) rate_limited: u64,
+    pub(crate) connections: u64,
     pub(crate) sessions: u64,
     pub(crate) buffer_bytes: u64,
     pub(crate) history_bytes: u64,
     pub(crate) evictions: u64,
     rate: Option<u64>,
     byte_rate: Option<u64>,
+    max_connections: Option<u64>,
+}
+
+/// Counts one of a principal's connections until it is dropped.
+#[derive(Debug)]
+pub(crate) struct PrincipalPermit(Arc<PrincipalUsage>);
+
+impl Drop for PrincipalPermit {
+    fn drop(&mut self) {
+        self.0.connections.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl PrincipalUsage {
@@ -71,6 +87,19 @@ impl PrincipalUsage {
     pub(super) fn set_limits(&self, limits: PrincipalLimits) {
         self.event_rate.set_limit(limits.events);
         self.byte_rate.set_limit(limits.bytes);
+        self.connections_max.store(limits.connections.unwrap_or(0) as u64, Ordering::Relaxed);
+    }
+
+    fn connections_max(&self) -> Option<u64> {
+        Some(self.connections_max.load(Ordering::Relaxed)).filter(|max| *max > 0)
+    }
+
+    /// Counts a stream or WebSocket, unless the principal is at its limit.
+    pub(crate) fn connect(self: &Arc<Self>) -> Option<PrincipalPermit> {
+        let max = self.connections_max().unwrap_or(u64::MAX);
+        let add_one = |count| (count < max).then_some(count + 1);
+        self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).ok()?;
+        Some(PrincipalPermit(Arc::clone(self)))
     }
 
     /// Charges a whole request if both rates allow anything now. Otherwise returns when to try again.
@@ -128,12 +157,14 @@ impl PrincipalUsage {
             events: value(&self.events),
             bytes: value(&self.bytes),
             rate_limited: value(&self.rate_limited),
+            connections: value(&self.connections),
             sessions,
             buffer_bytes,
             history_bytes,
             evictions: value(&self.evictions),
             rate: self.event_rate.limit(),
             byte_rate: self.byte_rate.limit(),
+            max_connections: self.connections_max(),
         }
     }
 }

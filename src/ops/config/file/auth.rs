@@ -68,18 +68,21 @@ impl AuthReader<'_> {
     fn limits(&self, node: Option<&TomlNode<'_>>) -> Result<BTreeMap<String, PrincipalLimits>, ConfigError> {
         let mut limits = BTreeMap::new();
         for entry in self.list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")? {
-            let table = self.table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate"])?;
-            let rate = |key: &str, unit: &str, parse: fn(&str) -> Option<usize>, max: usize| {
+            let table = self.table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate", "connections"])?;
+            let limit = |key: &str, unit: &str, parse: fn(&str) -> Option<usize>, max: usize| {
                 let read = |node: &TomlNode<'_>| {
                     let text = node.get_ref().as_str().map_or_else(|| to_json(node.get_ref()), str::to_owned);
-                    let problem = || self.error(node, &format!("{key} must be from 1 to {max} {unit} per second"));
-                    parse(&text).filter(|rate| (1..=max).contains(rate)).ok_or_else(problem)
+                    let problem = || self.error(node, &format!("{key} must be from 1 to {max} {unit}"));
+                    parse(&text).filter(|limit| (1..=max).contains(limit)).ok_or_else(problem)
                 };
                 table.get(key).map(read).transpose()
             };
-            let events = rate("rate", "events", parse_integer, PrincipalLimits::EVENTS_MAX)?;
-            let bytes = rate("byte-rate", "bytes", parse_bytes, PrincipalLimits::BYTES_MAX)?;
-            if limits.insert(self.string(entry, "principal")?, PrincipalLimits { events, bytes }).is_some() {
+            let events = limit("rate", "events per second", parse_integer, PrincipalLimits::EVENTS_MAX)?;
+            let bytes = limit("byte-rate", "bytes per second", parse_bytes, PrincipalLimits::BYTES_MAX)?;
+            let connections =
+                limit("connections", "streams and WebSockets", parse_integer, PrincipalLimits::EVENTS_MAX)?;
+            if limits.insert(self.string(entry, "principal")?, PrincipalLimits { events, bytes, connections }).is_some()
+            {
                 return Err(self.error(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
             }
         }

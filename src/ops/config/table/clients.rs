@@ -8,10 +8,13 @@ use crate::ops::scoped::{ClientLimits, PrincipalLimits};
 const LIMIT_MAX: usize = PrincipalLimits::EVENTS_MAX;
 
 pub(super) const CLIENT_ROWS: &[SettingRow] = &[
-    limit(
-        "principal-connections",
-        "Maximum streams and WebSockets per named token or JWT subject. Further connections get 429",
-    ),
+    SettingRow {
+        reloadable: true,
+        ..limit(
+            "principal-connections",
+            "Maximum streams and WebSockets per named token or JWT subject. Further connections get 429",
+        )
+    },
     limit("address-connections", "Maximum streams and WebSockets per client IP address. Further connections get 429"),
     SettingRow {
         reloadable: true,
@@ -75,9 +78,12 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<ClientL
     let flag = "principal-byte-rate";
     let byte_rate = settings.given(flag).map(|_| settings.bytes(flag, 1, 1..=PrincipalLimits::BYTES_MAX, ""));
     Ok(ClientLimits {
-        principal_connections: limit("principal-connections")?,
         address_connections: limit("address-connections")?,
-        principal: PrincipalLimits { events: limit("principal-rate")?, bytes: byte_rate.transpose()? },
+        principal: PrincipalLimits {
+            events: limit("principal-rate")?,
+            bytes: byte_rate.transpose()?,
+            connections: limit("principal-connections")?,
+        },
         proxies,
     })
 }
