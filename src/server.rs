@@ -128,7 +128,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     live.set_core_settings(config.core_settings.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
     let bound = bind(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
-    let bound = bound.with_proxies(&config.clients.proxies);
+    let bound = bound.with_proxies(&config.clients.proxies).with_connection_reserve(config.publisher_reserve());
     let (shutdown, inquiries) =
         ShutdownControl::new(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stopper));
     let reloader =
@@ -344,7 +344,7 @@ impl StartedRelay {
             snapshot::save(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
         });
         if let Some((absence, cores)) = absence
-            && cores.iter().all(|core| core.events_in.get() == 0)
+            && cores.iter().all(|core| core.events_in.value() == 0)
         {
             // A failure only causes a needless gap notice.
             let _still_listed = absence.withdraw();

@@ -272,6 +272,12 @@ impl<M: Mail> Bound<M> {
         self
     }
 
+    /// Lets the service admit this many connections beyond the connection limit.
+    pub(crate) fn with_connection_reserve(self, connections: usize) -> Self {
+        self.process.connection_reserve.get_or_init(|| connections);
+        self
+    }
+
     /// Requires TLS on TCP connections if there is a `config`.
     pub(crate) fn with_tls(self, config: Option<Arc<rustls::ServerConfig>>) -> Self {
         if let Some(config) = config {

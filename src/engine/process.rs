@@ -38,6 +38,8 @@ pub(super) struct Process {
     pub(super) inboxes: Arc<[Inbox]>,
     loads: Vec<Load>,
     connections: AtomicUsize,
+    /// The connections that the service may admit beyond the limit. Set before the cores start.
+    pub(super) connection_reserve: OnceLock<usize>,
     receiving_bytes: AtomicUsize,
     /// The connection that has receive priority, or had it last (`connections/receiving.rs`).
     priority_holder: AtomicU64,
@@ -146,6 +148,7 @@ impl Process {
             moves: MoveCounts::new(inboxes.len()),
             inboxes,
             connections: AtomicUsize::new(0),
+            connection_reserve: OnceLock::new(),
             receiving_bytes: AtomicUsize::new(0),
             priority_holder: AtomicU64::new(GlobalConnId(0).vacant().0),
             priority_until: AtomicU64::new(0),
@@ -199,7 +202,19 @@ impl Process {
         Some(core)
     }
 
-    /// Reverses [`Self::assign_core`].
+    /// Counts a guest of `core` as a connection. Returns false if the reserve is used up.
+    pub(super) fn assign_from_reserve(&self, core: CoreId) -> bool {
+        // Without a reserve, a guest below the limit means that the descriptors have run out.
+        let Some(reserve) = self.connection_reserve.get().filter(|reserve| **reserve > 0) else { return false };
+        let add_one = |count| (count < self.limits.connections_max + reserve).then_some(count + 1);
+        let is_counted = self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).is_ok();
+        if let Some(load) = self.load(core).filter(|_| is_counted) {
+            load.connections.fetch_add(1, Ordering::Relaxed);
+        }
+        is_counted
+    }
+
+    /// Reverses [`Self::assign_core`] or [`Self::assign_from_reserve`].
     pub(super) fn release_connection(&self, core: CoreId) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         if let Some(load) = self.load(core) {

@@ -92,7 +92,8 @@ pub trait Service {
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict;
 
     /// Returns whether to serve this request even at the connection limit, as for health checks. The service must
-    /// respond to such a request immediately. Other requests above the limit fail with [`HttpFault::Busy`].
+    /// respond to such a request immediately, or call [`Outbox::admit_above_limit`]. Other requests above the limit
+    /// fail with [`HttpFault::Busy`].
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool;
 
     /// Handles a complete request body that the service asked for with [`Verdict::ReadBody`]. The service responds
@@ -656,6 +657,17 @@ pub trait Outbox {
     fn probe_peer(&mut self, _conn: ConnId) {}
     /// Returns whether a WebSocket's peer has missed its idle timeout or a probe, and has not been active since.
     fn is_silent(&self, _conn: ConnId) -> bool {
+        false
+    }
+
+    /// Returns whether a connection arrived while the connection limit was reached.
+    fn is_above_limit(&self, _conn: ConnId) -> bool {
+        false
+    }
+    /// Counts such a connection as refused. The service sends the response.
+    fn count_refused(&self) {}
+    /// Lets such a connection finish its request, or stay as a stream or WebSocket. Fails if the reserve is used up.
+    fn admit_above_limit(&mut self, _conn: ConnId) -> bool {
         false
     }
 

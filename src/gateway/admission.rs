@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::guard::Denial;
 use super::protocols::MailOf;
-use super::{Gateway, Handler, HandlerOf, cross_origin, routes};
+use super::{Gateway, Handler, HandlerOf, cross_origin, reserve, routes};
 use crate::auth::policy::ScopedToken;
 use crate::engine::service::{ConnId, HttpFault, Outbox, Post, Response, Service, Verdict};
 use crate::ops::auth::presented;
@@ -52,7 +52,17 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let target = Target::parse(head.target);
         let stripped = self.must_ignore_header(head).then(|| head.without_field("authorization"));
         let head = stripped.as_ref().unwrap_or(head);
-        let mut verdict = match self.admit(out, conn, head, target, stripped.is_some()) {
+        let mut admitted = self.admit(out, conn, head, target, stripped.is_some());
+        if out.out().is_above_limit(conn) && self.may_use_reserve(head) {
+            let may_continue = match &admitted {
+                Ok(request) => self.admit_publisher(out.outbox(), conn, head, request.principal.as_deref()),
+                Err(verdict) => matches!(verdict, Verdict::Defer),
+            };
+            if !may_continue {
+                admitted = Err(Verdict::Respond(reserve::refuse(out.out())));
+            }
+        }
+        let mut verdict = match admitted {
             Ok(AdmittedRequest { handler: Handler::Protocol(endpoint), segment, principal }) => {
                 let request = Request { head, target, segment, is_foreign: !self.cors.admits(head) };
                 let verdict = self.protocols.on_request(out, conn, endpoint, &request, principal.as_ref());

@@ -19,6 +19,7 @@ mod live;
 pub(crate) mod openapi;
 pub(crate) mod page;
 mod protocols;
+mod reserve;
 pub(crate) mod routes;
 pub mod watch;
 
@@ -266,6 +267,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool {
         // Monitoring must keep working at the connection limit.
         matches!(self.label(head), Some(metrics::Endpoint::Health | metrics::Endpoint::Metrics))
+            || self.may_use_reserve(head)
     }
 
     fn on_body(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, tag: u32, body: Vec<u8>) {

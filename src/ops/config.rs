@@ -75,7 +75,7 @@ pub use table::{command_line::documented_command, example_file};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::core_settings::{AllLimits, CoreSettings};
-use crate::limits::{self, Limits, MemoryBudget};
+use crate::limits::{Limits, MemoryBudget};
 use crate::ops::auth::Token;
 use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
@@ -495,6 +495,11 @@ impl Config {
             _ => return None,
         };
         Some(format!("--{} has no effect {condition}", row.flag))
+    }
+
+    /// Returns how many publishers may connect beyond the connection limit.
+    pub(crate) fn publisher_reserve(&self) -> usize {
+        self.machine.publisher_reserve(self.cores, self.limits.connections_max)
     }
 
     /// Returns the most memory that the limits allow.

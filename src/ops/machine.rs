@@ -13,6 +13,9 @@ const DESCRIPTORS_PROCESS: u64 = 64;
 /// Descriptors reserved for each core: poll, waker, listener, a spare for answering when descriptors run out, and
 /// connections above the limit (`engine/core/accept.rs`).
 const DESCRIPTORS_PER_CORE: u64 = 16;
+/// The part of [`DESCRIPTORS_PROCESS`] that publishers may use when the connection limit takes all others.
+const PUBLISHER_DESCRIPTORS: usize = 16;
+const PUBLISHER_RESERVE_MIN: usize = 32;
 
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
@@ -48,6 +51,13 @@ impl Machine {
         let cores = u64::try_from(cores).unwrap_or(u64::MAX);
         let own = cores.saturating_mul(DESCRIPTORS_PER_CORE).saturating_add(DESCRIPTORS_PROCESS);
         usize::try_from(self.descriptors.saturating_sub(own)).unwrap_or(usize::MAX).max(1)
+    }
+
+    /// Returns how many publishers may connect beyond `connections_max`.
+    pub(crate) fn publisher_reserve(&self, cores: usize, connections_max: usize) -> usize {
+        let wanted = (connections_max / 8).max(PUBLISHER_RESERVE_MIN);
+        let possible = self.connections(cores).saturating_add(PUBLISHER_DESCRIPTORS);
+        wanted.min(possible.saturating_sub(connections_max))
     }
 }
 
@@ -128,6 +138,13 @@ mod tests {
         assert_eq!(machine.connections(64), 20_000 - 64 - 1024);
         assert_eq!(Machine { cores: 1, descriptors: 10, memory: 0 }.connections(1), 1);
         assert!(Machine { cores: 1, descriptors: u64::MAX, memory: 0 }.connections(1) > 1_000_000);
+    }
+
+    #[test]
+    fn the_publishers_reserve_fits_in_the_descriptors() {
+        let machine = Machine { cores: 2, descriptors: 20_000, memory: 0 };
+        let limits = [10, 8000, machine.connections(2), 30_000];
+        assert_eq!(limits.map(|limit| machine.publisher_reserve(2, limit)), [32, 1000, 16, 0]);
     }
 
     #[test]

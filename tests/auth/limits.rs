@@ -110,3 +110,50 @@ fn refused_commands_cannot_push_allowed_ones_out_of_the_log() {
     wait_until("every allowed command is logged", || server.relay.stderr().matches("allowed=true").count() == 50);
     assert!(server.relay.stderr().matches("allowed=false").count() < 3000, "the log's limit was not reached");
 }
+
+#[test]
+fn viewers_get_every_allowed_connection_and_publishers_still_get_in() {
+    let config = format!("max-connections = 40\nsessions = true\n{}{HS256}", named("one", "read = true"));
+    let server = Guarded::with(Files::new(), &config, |options| _ = options.token("main").env("AEP_CORES", 4));
+    let mut viewers: Vec<_> = (0..40).map(|_| server.stream("secret-one", &[])).collect();
+    for line in ["GET /stream", "GET /socket", "GET /history", "POST /events"] {
+        for token in ["secret-one", "wrong", ""] {
+            server.ask(token, line, "").expect_refusal(503, "busy");
+        }
+    }
+    assert_eq!(server.status("main", "GET /stream"), 503);
+    let mut consumer = Ws::accept(server.send("main", "GET /socket", &[], ""));
+    consumer.text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
+    consumer.expect_close(1013);
+    drop(consumer);
+
+    let events = numbered("s", 0..3);
+    for (token, event) in ["main", &user("ann")].into_iter().zip(&events) {
+        let response = server.ask(token, "POST /events", event);
+        assert!(response.status == 202 && response.closes(), "{response:?}");
+    }
+    assert_eq!(server.status(&user("ann"), "GET /history"), 200);
+let mut worker = server.send(&user("ann"), "GET /aep/events?session_id=w", &[], "");
+assert_eq!(worker.response_head().status, 200);
+let task = envelope("task.submitted", "t1", json!({}));
+assert_eq!(server.ask(&user("ann"), "POST /aep/events?session_id=w", &task).status, 202);
+    let mut agent = server.socket(&user("bob"), "a");
+    agent.text(&events[2]);
+    agent.sync();
+    viewers.iter_mut().for_each(|viewer| viewer.expect(&events));
+}
+
+#[test]
+fn the_publishers_reserve_is_limited_and_is_freed() {
+    let server = Guarded::with(Files::new(), &format!("max-connections = 8\n{HS256}"), |options| {
+        options.env("AEP_CORES", 1);
+    });
+    let mut agents: Vec<_> = (0..8 + 32).map(|_| server.socket(&user("ann"), "a")).collect();
+    server.ask(&user("bob"), "GET /socket", "").expect_refusal(503, "busy");
+    // A core closes its oldest guest when it has 256, which must not hit an admitted agent.
+    let refused: Vec<_> = (0..300).map(|_| Http::connect(&server.relay)).collect();
+    refused.into_iter().for_each(|mut http| assert_eq!(http.response().status, 503));
+    agents.iter_mut().for_each(Ws::sync);
+    agents.pop();
+    wait_until("the place is free", || server.status(&user("bob"), "GET /socket") == 101);
+}

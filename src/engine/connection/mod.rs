@@ -108,6 +108,8 @@ pub(in crate::engine) struct Flags {
     pub(in crate::engine) strict: bool,
     /// The connection counts towards the connection limit. Otherwise it is a guest (`core/accept.rs`).
     pub(in crate::engine) counted: bool,
+    /// The connection arrived as a guest, so it may make only one request, even once it is counted.
+    pub(in crate::engine) is_above_limit: bool,
     /// The service wants a notification when the write queue is empty.
     pub(in crate::engine) notify_drained: bool,
     /// The service knows that the peer is alive, so a queue that does not shrink is no reason to disconnect it.

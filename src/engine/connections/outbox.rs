@@ -216,6 +216,25 @@ impl<M: Mail> Outbox for Context<M> {
         matches!(protocol, Some(ProtocolState::WebSocket(protocol)) if protocol.is_silent())
     }
 
+    fn is_above_limit(&self, id: ConnId) -> bool {
+        self.connections.get(id).is_some_and(|conn| conn.flags.is_above_limit)
+    }
+
+    fn count_refused(&self) {
+        self.resources.metrics.refused.increment();
+    }
+
+    fn admit_above_limit(&mut self, id: ConnId) -> bool {
+        let found = self.connections.find(id, &mut self.resources);
+        let Some(ConnectionMut { conn, resources, .. }) = found else { return false };
+        if !conn.flags.counted && resources.process.assign_from_reserve(resources.core) {
+            conn.flags.counted = true;
+            resources.metrics.accepted.increment();
+            resources.metrics.connections.raise(conn.kind());
+        }
+        conn.flags.counted
+    }
+
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {
         self.resources.output.blocks().write(lane, bytes)
     }

@@ -41,7 +41,7 @@ impl ConnectionMut<'_> {
         // discarded as the rest of the body.
         let leaves_body = response.status >= 400
             && matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body());
-        let close = response.close || leaves_body || draining || !self.conn.flags.counted;
+        let close = response.close || leaves_body || draining || self.conn.flags.is_above_limit;
         if response.status >= 400 {
             self.resources.log.log_refusal(self.resources.core, self.id, response);
         }

@@ -5,7 +5,7 @@
 //! A *guest* is a connection beyond the connection limit or the file descriptor limit. It has a short time to send one
 //! request. Requests that [`Service::answers_guests`] allows are served, so that a full relay can still be monitored.
 //! Other requests, and guests that send none, are rejected. If there are too many guests, the oldest gets its response
-//! and is closed.
+//! and is closed. The service can also admit a guest from a reserve, and it then counts as a connection.
 
 use std::collections::VecDeque;
 
@@ -163,7 +163,7 @@ impl AcceptState {
         stream: TcpStream,
     ) {
         if self.guests.len() >= GUESTS_MAX {
-            self.guests.retain(|guest| host.context().connections.get(*guest).is_some());
+            self.guests.retain(|guest| host.context().connections.get(*guest).is_some_and(is_guest));
         }
         if self.guests.len() >= GUESTS_MAX {
             self.close_oldest_guest(host, reader);
@@ -172,6 +172,7 @@ impl AcceptState {
             self.guests.push_back(id);
             let until = host.now().after(CLOSE_TIME);
             if let Some(mut conn) = host.find(id) {
+                conn.flags.is_above_limit = true;
                 conn.set_deadline(until);
             }
         }
@@ -182,11 +183,14 @@ impl AcceptState {
     fn close_oldest_guest<S: Service>(&mut self, host: &mut ServiceHost<S>, reader: &mut SocketReader) {
         let connections = &host.context().connections;
         let mut oldest = std::iter::from_fn(|| self.guests.pop_front());
-        let Some(id) = oldest.find(|id| connections.get(*id).is_some()) else { return };
+        let Some(id) = oldest.find(|id| connections.get(*id).is_some_and(is_guest)) else { return };
         // A TLS handshake would be costly, and could not finish any more.
         if let Some(mut conn) = host.find(id).filter(|conn| !conn.socket.is_handshaking()) {
             conn.flags.readable = true;
             reader.read_one(host, id);
+        }
+        if !host.context().connections.get(id).is_some_and(is_guest) {
+            return;
         }
         if host.context().connections.get(id).is_some_and(|conn| conn.close_state.is_open()) {
             host.reject_busy(id);
@@ -197,6 +201,10 @@ impl AcceptState {
             conn.end(Ending::Refused);
         }
     }
+}
+
+const fn is_guest(conn: &Connection) -> bool {
+    !conn.flags.counted
 }
 
 /// Registers a connection that already counts towards the limit.

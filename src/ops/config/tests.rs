@@ -240,7 +240,7 @@ fn a_limit_too_small_for_the_largest_event_is_refused_with_the_reason() {
         assert!(line.contains(&format!("from {least} ({why})")), "{line}");
     }
     assert_eq!(FRAMING_BYTES, 65_536);
-    assert_eq!(limits::REPLAY_EVENTS_PER_CORE_MIN, 4);
+    assert_eq!(crate::limits::REPLAY_EVENTS_PER_CORE_MIN, 4);
 }
 
 #[test]

@@ -198,6 +198,12 @@ impl Relay {
     }
 
     fn accept_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, hello: Hello) {
+        if !hello.role.emits() && out.is_above_limit(conn) {
+            // The reserve is for publishers (`gateway/reserve.rs`).
+            self.metrics.refused.increment();
+            return out
+                .close_websocket(conn, WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: "busy" });
+        }
         let bytes = hello.footprint();
         if bytes > CONNECTION_BYTES && self.shared.refuses_to_remember(bytes, out.now()) {
             return refuse_hello(out, conn, HelloError { code: Code::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
