@@ -57,6 +57,7 @@ mod listener;
 mod mailbox;
 mod pace;
 mod process;
+mod receive_buffer;
 pub mod service;
 mod socket;
 mod thread;

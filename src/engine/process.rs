@@ -20,6 +20,7 @@ use crate::engine::limit_warnings::LimitWarnings;
 use crate::engine::mailbox::Inbox;
 use crate::engine::mailbox::wakeup::{Awaited, notify, recount};
 use crate::engine::pace::GroupPace;
+use crate::engine::receive_buffer::GrowthBudget;
 use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group};
 use crate::engine::socket::proxy::ProxyPolicy;
 use crate::limits::{BORROWERS_MAX, CORES_MAX, FAVOUR_BYTES_PER_SECOND_MIN, FAVOUR_TIME, Limits, RECEIVE_BYTES_FREE};
@@ -41,6 +42,7 @@ pub(super) struct Process {
     /// The connections that the service may admit beyond the limit. Set before the cores start.
     pub(super) connection_reserve: OnceLock<usize>,
     receiving_bytes: AtomicUsize,
+    pub(super) receive_buffers: GrowthBudget,
     /// The connection that has receive priority, or had it last (`connections/receiving.rs`).
     priority_holder: AtomicU64,
     /// The time in milliseconds from which a waiting connection may take over the priority.
@@ -142,6 +144,7 @@ impl Process {
         assert!((1..=CORES_MAX).contains(&inboxes.len()), "a process must have 1 to {CORES_MAX} cores");
         Self {
             paces: std::array::from_fn(|_| GroupPace::new(&limits)),
+            receive_buffers: GrowthBudget::new(limits.receiving_bytes_max),
             limits,
             loads: inboxes.iter().map(|_| Load::default()).collect(),
             opening: inboxes.iter().map(|_| OpeningStatus::default()).collect(),

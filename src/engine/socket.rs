@@ -102,6 +102,16 @@ impl Socket {
         kernel_state::output_bytes(self.stream.as_fd()).unwrap_or(0)
     }
 
+    /// Returns the most kernel memory that the socket's unread input can take.
+    pub(super) fn receive_buffer_bytes(&self) -> usize {
+        SockRef::from(&self.stream).recv_buffer_size().unwrap_or(0)
+    }
+
+    /// Sets that size, as far as `net.core.rmem_max` allows. Linux doubles the value that it is given.
+    pub(super) fn set_receive_buffer_bytes(&self, bytes: usize) {
+        let _already_closed = SockRef::from(&self.stream).set_recv_buffer_size(bytes / 2);
+    }
+
     /// Returns for how long the peer's TCP stack has left the kernel's attempts to send unanswered. A peer that merely
     /// does not read still answers. Returns `None` for a Unix socket.
     pub(super) fn unanswered_time(&self) -> Option<Duration> {

@@ -30,6 +30,7 @@ mod settings;
 mod support;
 mod teams;
 mod tenants;
+mod throttling;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../interop/tool.rs"]
 mod tool;

@@ -9,6 +9,8 @@ pub mod clock;
 mod event;
 mod flock;
 pub mod http;
+#[allow(dead_code, reason = "only some suites measure sockets")]
+pub mod kernel;
 pub mod old_sessions;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]

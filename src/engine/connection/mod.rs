@@ -26,6 +26,7 @@ use crate::engine::connection::socket_use::SocketUse;
 use crate::engine::connection::timers::Timers;
 use crate::engine::connection::upload::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
+use crate::engine::receive_buffer::ReceiveBuffer;
 use crate::engine::service::Group;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
@@ -59,6 +60,7 @@ pub(in crate::engine) struct Connection {
     /// The queued bytes that the write delay has held back since the last write.
     pub(in crate::engine) delayed_bytes: u32,
     pub(in crate::engine) socket_use: SocketUse,
+    pub(in crate::engine) receive_buffer: ReceiveBuffer,
     pub(in crate::engine) move_state: MoveState,
 }
 
@@ -139,6 +141,7 @@ impl Connection {
             next_event_write: Deadline(0),
             delayed_bytes: 0,
             socket_use: SocketUse::default(),
+            receive_buffer: ReceiveBuffer::default(),
             move_state: MoveState::Unmoved,
         }
     }

@@ -87,6 +87,7 @@ impl Connections {
         conn.queue.clear(resources.output.blocks());
         resources.count_backlog(&conn, backlog);
         resources.count_receiving(&mut conn, 0, false);
+        conn.receive_buffer.release(&resources.process.receive_buffers);
         self.retire_socket(&mut conn, resources);
         resources.process.release_priority(resources.global_id(id), resources.clock.now());
         Some(conn)

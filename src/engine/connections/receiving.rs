@@ -49,6 +49,13 @@ impl Connections {
 }
 
 impl ConnectionMut<'_> {
+    /// Keeps the socket's receive buffer within its budget, after `read` bytes were read from it.
+    #[inline]
+    pub(in crate::engine) fn limit_receive_buffer(&mut self, read: usize) {
+        let (conn, budget) = (&mut *self.conn, &self.resources.process.receive_buffers);
+        conn.receive_buffer.on_read(read, conn.flags.readable, &conn.socket, budget);
+    }
+
     /// Returns how many bytes the connection may read now, or 0 if it must wait.
     pub(in crate::engine) fn room(&mut self) -> usize {
         let Some(received) = self.conn.received_bytes() else { return CONNECTION_BYTES_MAX };

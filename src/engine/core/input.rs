@@ -113,6 +113,7 @@ impl SocketReader {
         resources.log.note_read(id, read);
         if let Some(mut conn) = host.find(id) {
             conn.count_receiving();
+            conn.limit_receive_buffer(read);
             conn.schedule_upload_check();
         }
         read + inflating_cost
