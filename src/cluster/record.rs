@@ -88,6 +88,9 @@ pub(super) enum ClusterNote {
         /// they would count a note of a new kind as invalid.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         probe: Vec<(u64, ConnKey)>,
+        /// The new connection that is the reason for `probe`, if any. Older relays ignore this member too.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        connected: Option<ClientTag>,
     },
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced { after: u64 },

@@ -37,7 +37,7 @@ pub(crate) struct ClientTag {
 
 impl ClientTag {
     /// The memory of a connected client's tag, with its entries in [`LapsedClaims`] and `ClaimCounts`.
-    pub(crate) const CONNECTED_BYTES: usize = 288;
+    pub(crate) const CONNECTED_BYTES: usize = 320;
 
     /// Creates the tag of a connection opened at `since_ms`. `principal` is `None` for a client with full access.
     pub(crate) fn new(principal: Option<&str>, agent: &str, instance: &str, since_ms: u64) -> Self {
@@ -49,7 +49,6 @@ impl ClientTag {
         Self { key: URL_SAFE_NO_PAD.encode(&digest.finalize()[..18]).into(), since_ms }
     }
 
-    #[cfg(feature = "cluster")]
     pub(crate) const fn since_ms(&self) -> u64 {
         self.since_ms
     }

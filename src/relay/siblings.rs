@@ -11,7 +11,6 @@ use crate::base::mutex::lock;
 use crate::relay::lapsed_claims::ClientTag;
 
 /// Counts the claims that each connected client has made by publishing, on all of its connections and on any relay.
-/// A connection has a sibling if the count has risen by more than its own claims.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimCounts(Mutex<HashMap<Box<str>, ClientCounts>>);
 
@@ -20,6 +19,10 @@ struct ClientCounts {
     /// The open connections to this relay.
     connections: usize,
     claims: u64,
+    /// When the newest connection was opened, and the newest one that has made a claim. Times make the result
+    /// independent of the order in which a cluster reports the two.
+    newest_ms: u64,
+    newest_claimant_ms: u64,
 }
 
 impl ClaimCounts {
@@ -28,7 +31,16 @@ impl ClaimCounts {
         let mut clients = lock(&self.0);
         let counts = clients.entry(client.key().into()).or_default();
         counts.connections += 1;
+        counts.newest_ms = counts.newest_ms.max(client.since_ms());
         counts.claims
+    }
+
+    /// Records a new connection to another relay.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn connect_elsewhere(&self, client: &ClientTag) {
+        if let Some(counts) = lock(&self.0).get_mut(client.key()) {
+            counts.newest_ms = counts.newest_ms.max(client.since_ms());
+        }
     }
 
     pub(crate) fn disconnect(&self, client: &ClientTag) {
@@ -44,10 +56,15 @@ impl ClaimCounts {
     pub(crate) fn increment(&self, client: &ClientTag) {
         if let Some(counts) = lock(&self.0).get_mut(client.key()) {
             counts.claims += 1;
+            counts.newest_claimant_ms = counts.newest_claimant_ms.max(client.since_ms());
         }
     }
 
-    pub(crate) fn get(&self, client: &ClientTag) -> u64 {
-        lock(&self.0).get(client.key()).map_or(0, |counts| counts.claims)
+    /// Returns whether the count exceeds what one connection knows of, and the newest connection is not a successor
+    /// that waits for claims.
+    pub(crate) fn show_sibling(&self, client: &ClientTag, known_claims: u64) -> bool {
+        let clients = lock(&self.0);
+        let Some(counts) = clients.get(client.key()) else { return false };
+        counts.claims > known_claims && counts.newest_claimant_ms >= counts.newest_ms
     }
 }

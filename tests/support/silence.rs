@@ -93,13 +93,23 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     ];
     drop(claim_and_wait(new, "batch", "short"));
 
-    // This client has really reconnected, although it begins with a new session. Its probe times out last.
+    // This client loses both of its sockets, and reconnects below. Only the new one declares commands.
+    let mut lost = Ws::hello(old, "emitter", "pair");
+    let mut lost_too = claim(old, "pair", "{}", "right");
+    lost.text(event("left", 0).build());
+    [&mut lost, &mut lost_too].into_iter().for_each(Ws::sync);
+
+    // This client has really reconnected, although it begins with a new session.
     let mut dead = claim(old, "moved", "{}", "continued");
     dead.text(event("waiting", 0).build());
     dead.sync();
     let (_, mut successor) = claim_and_wait(new, "moved", "fresh");
     successor.text(event("continued", 1).build());
     successor.sync();
+    wait_until("the session is claimed", || !claimants(&mut sender, "right").is_empty());
+    let mut waiting = Ws::hello_with(new, "emitter", "pair", CONTROL);
+    await_only_claimant_with_control(&mut sender, "right");
+    expect_routed(&mut sender, "right", &mut waiting);
     for session in ["continued", "waiting"] {
         await_only_claimant_with_control(&mut sender, session);
         expect_routed(&mut sender, session, &mut successor);

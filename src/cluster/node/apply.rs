@@ -111,7 +111,10 @@ impl ClusterNode {
                 view.members.on_beat(from, &id, 0);
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms, probe, .. } => {
+            ClusterNote::Beat { id, lag_ms, probe, connected, .. } => {
+                if let Some(client) = connected {
+                    self.context.shared.counts.claims.connect_elsewhere(&client);
+                }
                 view.members.on_beat(from, &id, lag_ms);
                 self.probe_own(probe.into_iter(), None);
             }

@@ -79,13 +79,13 @@ impl ClusterNode {
     /// Asks the other relays to check the claiming connections of a client that has just connected to this one.
     pub(super) fn probe_elsewhere(&mut self, client: &ClientTag) {
         let others = self.view.claims.holders_of(client).filter(|(relay, _)| *relay != self.context.instance);
-        self.request_probes(others.take(PROBED_CLAIMANTS_MAX).collect());
+        self.request_probes(others.take(PROBED_CLAIMANTS_MAX).collect(), Some(client.clone()));
     }
 
-    pub(super) fn request_probes(&mut self, holders: Vec<ClaimHolder>) {
+    pub(super) fn request_probes(&mut self, holders: Vec<ClaimHolder>, connected: Option<ClientTag>) {
         // A heartbeat after this relay's `Gone` would make it a member again.
         if !holders.is_empty() && !self.is_leaving && self.context.link.is_available.load(Ordering::Relaxed) {
-            self.beat_and_probe(holders);
+            self.beat_and_probe(holders, connected);
         }
     }
 

@@ -31,6 +31,7 @@ use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::error::Code;
 use crate::relay::event::Parser;
+use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::{
     ByteCharge, ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery,
 };
@@ -220,12 +221,13 @@ impl ClusterNode {
     }
 
     fn beat(&mut self) {
-        self.beat_and_probe(Vec::new());
+        self.beat_and_probe(Vec::new(), None);
     }
 
-    fn beat_and_probe(&mut self, probe: Vec<ClaimHolder>) {
+    fn beat_and_probe(&mut self, probe: Vec<ClaimHolder>, connected: Option<ClientTag>) {
         let (id, lag_ms) = (self.id.clone(), whole_ms(self.round_trip));
-        self.writer.note(RecordTopic::Members, &ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe }, None);
+        let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe, connected };
+        self.writer.note(RecordTopic::Members, &beat, None);
     }
 
     fn on_request(&mut self, core: CoreId, request: ClusterRequest) {
@@ -300,7 +302,7 @@ impl ClusterNode {
         match self.queries.pop_front_if(|_| view.has_all_claims) {
             Some(ClaimQuery::Route(number)) => {
                 let rivals = self.commands.route(number, &view.claims, &mut self.writer);
-                self.request_probes(rivals);
+                self.request_probes(rivals, None);
             }
             Some(ClaimQuery::Roster(core, query)) => {
                 self.context.post(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))

@@ -196,7 +196,7 @@ impl Parties {
     /// Returns whether a connection is one of several that a client uses, each for its own sessions.
     pub(super) fn has_sibling(&self, party: &Party, now: Now) -> bool {
         let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) else { return false };
-        let others_have_claimed = self.shared.counts.claims.get(client) > party.known_claims;
+        let others_have_claimed = self.shared.counts.claims.show_sibling(client, party.known_claims);
         others_have_claimed && party.claims.has_regular() && party.contested_until.is_due(now)
     }
 
