@@ -56,7 +56,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         if out.out().is_above_limit(conn) && self.may_use_reserve(head) {
             let may_continue = match &admitted {
                 Ok(request) => self.admit_publisher(out.outbox(), conn, head, request.principal.as_deref()),
-                Err(verdict) => matches!(verdict, Verdict::Defer),
+                // A browser asks for permission before it publishes.
+                Err(verdict) => matches!(verdict, Verdict::Defer) || head.method == "OPTIONS",
             };
             if !may_continue {
                 admitted = Err(Verdict::Respond(reserve::refuse(out.out())));

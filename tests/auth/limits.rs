@@ -126,6 +126,10 @@ fn viewers_get_every_allowed_connection_and_publishers_still_get_in() {
     consumer.text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
     consumer.expect_close(1013);
     drop(consumer);
+    let url = format!("http://{}", server.relay.address());
+    let roster = Options::default().token("main").command().args(["roster", "--url", &url]).output().unwrap();
+    assert!(String::from_utf8_lossy(&roster.stderr).contains("AEP_MAX_CONNECTIONS"), "{roster:?}");
+    assert_eq!(server.status("", "OPTIONS /events"), 204);
 
     let events = numbered("s", 0..3);
     for (token, event) in ["main", &user("ann")].into_iter().zip(&events) {
@@ -133,10 +137,10 @@ fn viewers_get_every_allowed_connection_and_publishers_still_get_in() {
         assert!(response.status == 202 && response.closes(), "{response:?}");
     }
     assert_eq!(server.status(&user("ann"), "GET /history"), 200);
-let mut worker = server.send(&user("ann"), "GET /aep/events?session_id=w", &[], "");
-assert_eq!(worker.response_head().status, 200);
-let task = envelope("task.submitted", "t1", json!({}));
-assert_eq!(server.ask(&user("ann"), "POST /aep/events?session_id=w", &task).status, 202);
+    let mut worker = server.send(&user("ann"), "GET /aep/events?session_id=w", &[], "");
+    assert_eq!(worker.response_head().status, 200);
+    let task = envelope("task.submitted", "t1", json!({}));
+    assert_eq!(server.ask(&user("ann"), "POST /aep/events?session_id=w", &task).status, 202);
     let mut agent = server.socket(&user("bob"), "a");
     agent.text(&events[2]);
     agent.sync();
@@ -148,7 +152,9 @@ fn the_publishers_reserve_is_limited_and_is_freed() {
     let server = Guarded::with(Files::new(), &format!("max-connections = 8\n{HS256}"), |options| {
         options.env("AEP_CORES", 1);
     });
-    let mut agents: Vec<_> = (0..8 + 32).map(|_| server.socket(&user("ann"), "a")).collect();
+    let mut agents: Vec<_> = (0..8 + 16).map(|_| server.socket(&user("ann"), "a")).collect();
+    server.ask(&user("ann"), "GET /socket", "").expect_refusal(503, "busy");
+    agents.extend((0..16).map(|_| server.socket(&user("eve"), "a")));
     server.ask(&user("bob"), "GET /socket", "").expect_refusal(503, "busy");
     // A core closes its oldest guest when it has 256, which must not hit an admitted agent.
     let refused: Vec<_> = (0..300).map(|_| Http::connect(&server.relay)).collect();

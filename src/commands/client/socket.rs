@@ -235,6 +235,9 @@ impl RelaySocket {
         }
         match result {
             Ok(Message::Text(text)) => Ok(SocketInput::Message(text)),
+            Ok(Message::Close(Some(close))) if close.reason == "busy" => {
+                Err(Error::Io(io::Error::other("the relay has reached AEP_MAX_CONNECTIONS; retry later")))
+            }
             Ok(_) => Ok(SocketInput::Incomplete),
             Err(Error::Io(error)) if error.kind() == ErrorKind::Interrupted => Ok(SocketInput::Incomplete),
             Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => {

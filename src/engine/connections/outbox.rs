@@ -224,10 +224,10 @@ impl<M: Mail> Outbox for Context<M> {
         self.resources.metrics.refused.increment();
     }
 
-    fn admit_above_limit(&mut self, id: ConnId) -> bool {
+    fn admit_above_limit(&mut self, id: ConnId, held: usize) -> bool {
         let found = self.connections.find(id, &mut self.resources);
         let Some(ConnectionMut { conn, resources, .. }) = found else { return false };
-        if !conn.flags.counted && resources.process.assign_from_reserve(resources.core) {
+        if !conn.flags.counted && resources.process.assign_from_reserve(resources.core, held) {
             conn.flags.counted = true;
             resources.metrics.accepted.increment();
             resources.metrics.connections.raise(conn.kind());

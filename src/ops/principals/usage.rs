@@ -90,6 +90,10 @@ impl PrincipalUsage {
         self.connections_max.store(limits.connections.unwrap_or(0) as u64, Ordering::Relaxed);
     }
 
+    pub(crate) fn connections(&self) -> u64 {
+        self.connections.load(Ordering::Relaxed)
+    }
+
     fn connections_max(&self) -> Option<u64> {
         Some(self.connections_max.load(Ordering::Relaxed)).filter(|max| *max > 0)
     }
@@ -157,7 +161,7 @@ impl PrincipalUsage {
             events: value(&self.events),
             bytes: value(&self.bytes),
             rate_limited: value(&self.rate_limited),
-            connections: value(&self.connections),
+            connections: self.connections(),
             sessions,
             buffer_bytes,
             history_bytes,
