@@ -39,6 +39,13 @@ pub(super) struct WorkerFleet {
     pub(super) replacement_due: Option<Deadline>,
 }
 
+impl WorkerFleet {
+    /// Iterates over the disconnected workers whose reconnect time has not ended.
+    pub(super) fn expected_back(&self) -> impl Iterator<Item = WorkerId> + Clone {
+        self.removals.iter().filter(|(_, (_, grace))| grace.is_some()).map(|(id, _)| *id)
+    }
+}
+
 fn note_failure(worker: &mut QueueWorker, task: u32, now: Now) {
     worker.failed_tasks.extend((!worker.failed_tasks.contains(&task)).then_some(task));
     worker.failed_tasks.truncate(COUNTED_FAILURES_MAX);

@@ -11,6 +11,7 @@ pub(crate) mod lease;
 mod progress;
 pub(crate) mod queue;
 pub mod retry;
+mod scheduler;
 pub(crate) mod workers;
 
 use std::cmp::Reverse;

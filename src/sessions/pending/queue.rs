@@ -4,14 +4,13 @@
 //! Their deliveries do not follow the session log. `owner/attempts/dispatch.rs` sends them when there is capacity. A
 //! delivery is in flight while its lease is held, which excludes its backoff.
 //!
-//! Ready deliveries wait in *lanes*. Workers treat all deliveries of a lane alike, so the scheduler examines only the
+//! Ready deliveries wait in *lanes*. Workers treat all deliveries of a lane alike, so `scheduler.rs` examines only the
 //! first of each lane, and a delivery that must wait holds back no other that could be sent.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::fleet::WorkerFleet;
-use super::workers::{AttemptRisk, QueueWorker, WorkerHealth, WorkerId};
+use super::workers::{AttemptRisk, WorkerId};
 use super::{Deliveries, NEVER, Pending, PendingKey, QueueLease};
 use crate::base::time::{Deadline, Now};
 
@@ -54,6 +53,15 @@ impl QueueLane {
     }
 }
 
+/// The first delivery of a lane, with the properties of that lane and its queue.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LaneHead {
+    pub(super) key: PendingKey,
+    pub(super) options: QueueOptions,
+    pub(super) risk: AttemptRisk,
+    pub(super) holder: Option<WorkerId>,
+}
+
 #[derive(Debug)]
 struct WorkQueue {
     options: QueueOptions,
@@ -62,6 +70,12 @@ struct WorkQueue {
     ready: BTreeMap<QueueLane, BTreeSet<u64>>,
     /// The subscription has ended, so nothing more is sent.
     is_stopped: bool,
+}
+
+impl WorkQueue {
+    fn may_send(&self) -> bool {
+        !self.is_stopped && self.in_flight.len() < self.options.max_in_flight
+    }
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +97,23 @@ impl WorkQueues {
 
     pub(super) fn ack_timeout_ms(&self, subscription: u32) -> Option<u64> {
         self.ack_timeouts.get(&subscription).copied()
+    }
+
+    /// Returns the largest `prefetch` of the shared queues.
+    pub(super) fn largest_prefetch(&self) -> usize {
+        let shared = self.by_subscription.values().filter(|queue| queue.options.is_shared);
+        shared.map(|queue| queue.options.prefetch).max().unwrap_or(0)
+    }
+
+    /// Iterates over the first delivery of each lane, in the queues that may send.
+    pub(super) fn heads(&self) -> impl Iterator<Item = LaneHead> {
+        let open = self.by_subscription.iter().filter(|(_, queue)| queue.may_send());
+        open.flat_map(|(&subscription, queue)| {
+            queue.ready.iter().filter_map(move |(&QueueLane { risk, holder }, ready)| {
+                let key = PendingKey { sequence: *ready.first()?, subscription };
+                Some(LaneHead { key, options: queue.options, risk, holder })
+            })
+        })
     }
 
     /// Returns whether every stream that attaches receives this delivery.
@@ -166,74 +197,6 @@ impl Deliveries {
                 entry.lease = if entry.is_in_flight(now) { QueueLease::Held } else { QueueLease::Ended };
             });
         }
-    }
-
-    /// Returns the health of the best worker among those that are connected or are expected back.
-    pub(crate) fn best_health(&self, connected: impl Iterator<Item = WorkerId>) -> Option<WorkerHealth> {
-        let away = self.fleet.removals.iter().filter(|(_, (_, grace))| grace.is_some()).map(|(id, _)| *id);
-        let health = |id| self.fleet.workers.get(&id).map_or(WorkerHealth::Healthy, QueueWorker::health);
-        connected.chain(away).map(health).min()
-    }
-
-    /// Returns when the next queued delivery can be sent, which it is, and its worker if the queue is shared. `live`
-    /// are those of the `connected` workers whose streams have caught up.
-    pub(crate) fn next_queued(
-        &self,
-        live: impl Iterator<Item = WorkerId> + Clone,
-        connected: impl Iterator<Item = WorkerId>,
-        now: Now,
-    ) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
-        let (queues, now, unknown) = (&self.queues.by_subscription, Deadline(now.0), QueueWorker::default());
-        let total =
-            queues.values().filter(|one| one.options.is_shared).map(|one| one.options.prefetch).fold(0, usize::max);
-        let best = LazyCell::new(|| self.best_health(connected));
-        let open = queues.iter().filter(|(_, one)| !one.is_stopped && one.in_flight.len() < one.options.max_in_flight);
-        let lanes = open.flat_map(|(number, queue)| queue.ready.iter().map(|lane| (*number, queue.options, lane)));
-        let record = |id| self.fleet.workers.get(&id).unwrap_or(&unknown);
-        // A steady flow of last attempts would starve a suspect, so one worker takes none that is newer.
-        let suspects = lanes.clone().filter(|(_, _, (lane, _))| lane.risk.is_suspect && lane.holder.is_none());
-        let reservations = suspects.filter_map(|(subscription, options, (_, ready))| {
-            let oldest = *ready.first()?;
-            let since = self.get(PendingKey { sequence: oldest, subscription })?.order;
-            // Newer tasks that have taken the suspect's place must not cancel its reservation.
-            let is_older = |(order, key): &&(u64, PendingKey)| {
-                key.subscription == subscription && (key.sequence < oldest || *order < since)
-            };
-            let has_room = |id: &WorkerId| {
-                let leases = &record(*id).leases;
-                leases.len() < options.prefetch || leases.iter().filter(is_older).count() < options.prefetch
-            };
-            let is_full = |id| !record(id).has_credit(subscription, options.prefetch, total);
-            let load = |id: &WorkerId| (record(*id).health(), is_full(*id), record(*id).count(|_, held| held.is_last));
-            Some((oldest, live.clone().filter(has_room).min_by_key(load)?))
-        });
-        let reserved = reservations.min();
-        let heads = lanes.filter_map(|(subscription, options, (&QueueLane { risk, holder }, ready))| {
-            let key = PendingKey { sequence: *ready.first().filter(|first| self.is_stored(**first))?, subscription };
-            if !options.is_shared {
-                return Some((now, true, key, None));
-            }
-            let previous = self.get(key)?.worker;
-            let reserved = reserved.filter(|(oldest, _)| risk.is_last && *oldest < key.sequence).map(|(_, id)| id);
-            let offers = live.clone().filter(|id| holder.is_none_or(|holder| holder == *id)).filter_map(|id| {
-                let worker = record(id);
-                worker.has_credit(subscription, options.prefetch, total).then_some(())?;
-                (reserved != Some(id) || worker.held.is_empty()).then_some(())?;
-                let is_worse = worker.health() != WorkerHealth::Healthy && Some(worker.health()) != *best;
-                let is_failing = risk.is_last && risk.is_retry && worker.health() == WorkerHealth::FailedRepeatedly;
-                let awaited = self.fleet.replacement_due.filter(|_| is_failing).unwrap_or(now);
-                let from = if is_worse { worker.penalty_ends(risk)? } else { awaited }.max(now);
-                let from = from.max(worker.danger_ends(risk, options.prefetch, holder.is_none())?);
-                let is_avoided = previous == Some(id) || (is_worse && (risk.is_retry || risk.is_last));
-                // Suspects stay together, which leaves the other workers free for last attempts.
-                let is_packed = risk.is_suspect && options.prefetch < usize::MAX;
-                let spreads = is_packed && worker.count(|_, held| held.is_suspect) == 0;
-                // The earliest offer wins. Ties go to the least loaded and longest idle.
-                Some((from, is_avoided, spreads, worker.leases.len(), worker.last_order, id))
-            });
-            offers.min().map(|(from, .., id)| (from, holder.is_none(), key, Some(id)))
-        });
-        heads.min().map(|(from, _is_unheld, key, worker)| (from, key, worker))
     }
 
     /// Returns the earliest arrival or previous attempt among the first deliveries of all lanes, in Unix milliseconds.

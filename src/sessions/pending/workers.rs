@@ -9,8 +9,10 @@ use crate::base::time::{Deadline, Now};
 
 /// How long a worker stays on probation after its first answer, in case it does one task and exits.
 pub(super) const EXIT_TIME: Duration = Duration::from_secs(3);
-/// Without `prefetch`, the most suspects and last attempts that a worker holds during its probation, and after it.
-const AT_RISK_MAX: (usize, usize) = (4, 32);
+/// Without `prefetch`, the most suspects and last attempts that a worker holds. Further ones wait.
+const AT_RISK_MAX: usize = 32;
+/// Replaces [`AT_RISK_MAX`] while the worker is on probation.
+const AT_RISK_ON_PROBATION_MAX: usize = 4;
 /// From this many failures in a row, a worker pauses for a second. Each further failure doubles the pause.
 const FAILURES_BEFORE_PAUSE: usize = 3;
 const PAUSE_DOUBLINGS_MAX: usize = 6;
@@ -25,6 +27,17 @@ pub(super) struct AttemptRisk {
     pub(super) is_retry: bool,
     pub(super) is_last: bool,
     pub(super) is_suspect: bool,
+}
+
+impl AttemptRisk {
+    const fn is_at_risk(self) -> bool {
+        self.is_last || self.is_suspect
+    }
+
+    /// Returns whether one of two attempts could crash their worker, and so make the other a dead letter.
+    const fn conflicts_with(self, other: Self) -> bool {
+        (self.is_suspect && other.is_last) || (self.is_last && other.is_suspect)
+    }
 }
 
 /// How a worker's latest attempts ended, from best to worst.
@@ -88,6 +101,14 @@ impl QueueWorker {
         self.count(|_, _| true) < total && self.count(|queue, _| queue == subscription) < prefetch
     }
 
+    /// Returns whether it has a slot for a suspect that has waited since the send order `since`. Newer tasks that have
+    /// taken the slot do not count, because they must not cancel the suspect's reservation.
+    pub(super) fn has_slot_for(&self, suspect: PendingKey, since: u64, prefetch: usize) -> bool {
+        let same_queue = self.leases.iter().filter(|(_, key)| key.subscription == suspect.subscription);
+        let older = same_queue.filter(|(order, key)| key.sequence < suspect.sequence || *order < since);
+        self.leases.len() < prefetch || older.count() < prefetch
+    }
+
     /// Returns until when it leaves an attempt to healthier workers, or `None` if it does so until it recovers.
     pub(super) fn penalty_ends(&self, risk: AttemptRisk) -> Option<Deadline> {
         match self.streak().checked_sub(FAILURES_BEFORE_PAUSE).filter(|_| risk.is_retry || risk.is_last) {
@@ -98,17 +119,60 @@ impl QueueWorker {
     }
 
     /// Returns when it can take an attempt without endangering a task, or `None` if it must answer first.
+    /// `is_handover` is false if the worker itself still has the task's lease.
     pub(super) fn danger_ends(&self, risk: AttemptRisk, prefetch: usize, is_handover: bool) -> Option<Deadline> {
-        let conflicts = self.count(|_, held| (risk.is_suspect && held.is_last) || (risk.is_last && held.is_suspect));
-        let is_capped = prefetch == usize::MAX && is_handover && (risk.is_last || risk.is_suspect);
-        let at_risk = self.count(|_, held| is_capped && (held.is_last || held.is_suspect));
-        // A client without a name may not know that it should answer every task.
-        let is_frozen = self.has_missed_several && self.is_named;
-        (conflicts == 0 && at_risk < AT_RISK_MAX.1 && !(risk.is_last && is_frozen)).then_some(())?;
-        let is_first = self.held.is_empty() && self.probation_ends.is_none();
-        // Long tasks with one attempt would otherwise run one at a time, although the worker has asked for several.
-        let is_trusted = !risk.is_retry && self.first_reported.is_some() && (2..usize::MAX).contains(&prefetch);
-        let is_withheld = risk.is_last && !is_first && !is_trusted;
-        if is_withheld || at_risk >= AT_RISK_MAX.0 { self.probation_ends } else { Some(AT_ONCE) }
+        if !risk.is_at_risk() {
+            return Some(AT_ONCE);
+        }
+        if self.holds_conflicting_attempt(risk) {
+            return None;
+        }
+        let mut from = AT_ONCE;
+        if prefetch == usize::MAX && is_handover {
+            from = self.at_risk_limit_ends()?;
+        }
+        if risk.is_last {
+            from = from.max(self.last_attempt_wait_ends(risk, prefetch)?);
+        }
+        Some(from)
+    }
+
+    fn holds_conflicting_attempt(&self, risk: AttemptRisk) -> bool {
+        self.held.keys().any(|(_, held)| risk.conflicts_with(*held))
+    }
+
+    /// Returns when it may hold another suspect or last attempt of a queue without `prefetch`.
+    fn at_risk_limit_ends(&self) -> Option<Deadline> {
+        match self.count(|_, held| held.is_at_risk()) {
+            AT_RISK_MAX.. => None,
+            AT_RISK_ON_PROBATION_MAX.. => self.probation_ends,
+            _ => Some(AT_ONCE),
+        }
+    }
+
+    /// Returns from when it can be expected to start a last attempt.
+    fn last_attempt_wait_ends(&self, risk: AttemptRisk, prefetch: usize) -> Option<Deadline> {
+        if self.is_frozen() {
+            return None;
+        }
+        if self.awaits_first_task() || self.may_fill_prefetch(risk, prefetch) {
+            return Some(AT_ONCE);
+        }
+        self.probation_ends
+    }
+
+    /// Returns whether it has stopped working. A client without a name may not know that it should answer every task.
+    const fn is_frozen(&self) -> bool {
+        self.has_missed_several && self.is_named
+    }
+
+    fn awaits_first_task(&self) -> bool {
+        self.held.is_empty() && self.probation_ends.is_none()
+    }
+
+    /// Returns whether `prefetch` overrides its probation, so that long tasks with one attempt run in parallel.
+    fn may_fill_prefetch(&self, risk: AttemptRisk, prefetch: usize) -> bool {
+        let has_several_slots = (2..usize::MAX).contains(&prefetch);
+        has_several_slots && !risk.is_retry && self.first_reported.is_some()
     }
 }

@@ -129,7 +129,7 @@ impl Viewers {
     }
 
     /// Iterates over the workers that take tasks, or will once their streams have caught up.
-    pub(crate) fn staying_workers(&self) -> impl Iterator<Item = WorkerId> {
+    pub(crate) fn staying_workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
         self.streams.values().filter(|viewer| !viewer.is_draining && !viewer.is_dismissed).map(|viewer| viewer.worker)
     }
 
