@@ -88,7 +88,7 @@ where
             let worker = self.worker(*id);
             let is_full = !self.has_credit(worker, head);
             let last_attempts = worker.count(|_, held| held.is_last);
-            (worker.health(), is_full, last_attempts)
+            (worker.health(), is_full, last_attempts, *id)
         })?;
         Some(SuspectReservation { sequence: head.key.sequence, worker })
     }
