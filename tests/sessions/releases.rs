@@ -198,6 +198,7 @@ fn released_workers_that_do_not_resume_run_a_long_task_once_through_three_cuts()
         }
         fleet.finish_long_tasks();
         fleet.expect_each_once(&tasks);
+        assert_eq!(fleet.server.metric("session_retries", ""), 0);
     }
 }
 

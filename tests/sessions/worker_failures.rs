@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, ack, event, nack, on_cores, task, task_with, tracked, with};
 use crate::leases::{expect_attempt, expect_no_task, named, pending, prefetch, queue, shared};
-use crate::support::wait_until;
+use crate::support::{Options, wait_until};
 
 /// Closes a stream, and waits until the relay has taken its tasks back.
 #[track_caller]
@@ -81,7 +81,7 @@ fn killed_workers_hold_back_no_new_task_of_any_queue() {
 fn a_worker_that_restarts_under_its_name_goes_on_at_once() {
     for old_stream_stays_open in [false, true] {
         let server = Server::start(|options| _ = options.env("AEP_SESSION_RECONNECT_TIME", 600));
-        server.enrol("s", with(prefetch(1), "ack_timeout_ms", 600_000));
+        server.enrol("s", with(with(prefetch(1), "queue", "tasks"), "ack_timeout_ms", 600_000));
         let tasks = [task_with(json!({"max_attempts": 2})), task()];
         server.submit(&tasks);
         let mut open = Vec::new();
@@ -92,6 +92,51 @@ fn a_worker_that_restarts_under_its_name_goes_on_at_once() {
             open.extend(old_stream_stays_open.then_some(pod));
         }
     }
+}
+
+#[test]
+fn two_reconnects_without_resume_and_a_crash_use_one_attempt_on_an_unnamed_queue() {
+    let server = Server::start(|options| _ = options.env("AEP_SESSION_RECONNECT_TIME", "0.1"));
+    server.enrol("s", submitted(prefetch(1)));
+    let sent = task_with(json!({"ack_timeout_ms": 600_000}));
+    server.submit(from_ref(&sent));
+    // The replaced streams stay open, so the short reconnect time applies only to the crash.
+    let mut streams = vec![named(&server, "worker")];
+    expect_attempt(&mut streams[0], &sent, 1);
+    for _ in 0..2 {
+        streams.push(named(&server, "worker"));
+        server.accept("s", &[progress(&sent, json!({"worker_id": "worker", "attempt": 1}))]);
+    }
+    assert_eq!(pending(&server, "attempts"), [1]);
+    drop(streams);
+    expect_attempt(&mut named(&server, "other"), &sent, 2);
+}
+
+#[test]
+fn a_reconnect_without_resume_repeats_no_task_of_an_unnamed_queue_even_across_a_restart() {
+    let configure = |options: &mut Options| _ = options.env("AEP_SESSION_RECONNECT_TIME", 600);
+    let mut server = Server::start(configure);
+    server.enrol("s", submitted(with(prefetch(4), "ack_timeout_ms", 600_000)));
+    let tasks = [(); 5].map(|()| task());
+    let (running, waiting) = tasks.split_at(4);
+    let report = |task| progress(task, json!({"worker_id": "worker", "attempt": 1}));
+    server.submit(running);
+    named(&server, "worker").expect_tasks(running);
+    expect_no_task(&server, &mut named(&server, "worker"));
+
+    assert!(server.term().success());
+    server.crash_into(configure);
+    expect_no_task(&server, &mut named(&server, "worker"));
+    server.accept("s", &running.iter().map(report).collect::<Vec<_>>());
+
+    // After progress, the kept tasks fill the worker again.
+    let mut worker = named(&server, "worker");
+    server.accept("s", &running.iter().map(report).collect::<Vec<_>>());
+    server.submit(waiting);
+    expect_no_task(&server, &mut worker);
+    server.accept("s", &[ack(&running[0])]);
+    expect_attempt(&mut worker, &waiting[0], 1);
+    assert_eq!(pending(&server, "attempts"), [1; 4]);
 }
 
 #[test]

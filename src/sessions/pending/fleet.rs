@@ -58,6 +58,10 @@ impl Deliveries {
         self.fleet.workers.get(&worker).into_iter().flat_map(|worker| &worker.leases).copied().collect()
     }
 
+    pub(super) fn is_kept(&self, key: PendingKey) -> bool {
+        self.get(key).is_some_and(|entry| entry.lease == QueueLease::Kept)
+    }
+
     pub(crate) fn has_record(&self, worker: WorkerId) -> bool {
         self.fleet.workers.contains_key(&worker)
     }
@@ -92,6 +96,10 @@ impl Deliveries {
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         worker.probation_ends = Some(worker.probation_ends.map_or(now.after(EXIT_TIME), |_| AT_ONCE));
         if has_failed {
+            // Only the process that received a task can reject it, so the reconnects were no crashes.
+            if answered.lease == QueueLease::Kept {
+                worker.crashes = 0;
+            }
             return note_failure(worker, answered.content, now);
         }
         worker.failed_tasks.clear();
@@ -142,7 +150,9 @@ impl Deliveries {
     /// Keeps a disconnected worker's leases for `grace`. Without one, they stay until they run out, and use no attempt.
     pub(crate) fn await_return(&mut self, worker: WorkerId, grace: Option<Duration>, now: Now) {
         self.fleet.removals.insert(worker, (grace.map_or(AT_ONCE, |grace| now.after(grace)), grace));
-        for (_, key) in self.held_by(worker) {
+        // A crash loop must not extend kept leases forever. Those behind a held one may be waiting in a live worker.
+        let leases = self.held_by(worker).into_iter().map(|(_, key)| key);
+        for key in leases.skip_while(|key| self.is_kept(*key)).collect::<Vec<_>>() {
             self.change(key, |entry| match grace {
                 _ if entry.lease == QueueLease::Unconfirmed => {}
                 None => entry.is_interrupted = true,
@@ -158,6 +168,9 @@ impl Deliveries {
     /// process. Returns the deliveries that it never received.
     pub(crate) fn note_attach(&mut self, id: WorkerId, resumed: Option<&[u64]>, now: Now) -> Vec<PendingKey> {
         self.fleet.removals.remove(&id);
+        let leases = self.held_by(id);
+        // Each crash in a loop needs a new task, so a lease that was kept before is no sign of one.
+        let was_busy = leases.iter().any(|(_, key)| !self.is_kept(*key));
         let Some(worker) = self.fleet.workers.get_mut(&id) else {
             if let (crashes @ 1.., None) = (self.fleet.crashes, resumed) {
                 self.fleet.workers.insert(id, QueueWorker { crashes, failed_at: Some(now), ..QueueWorker::default() });
@@ -166,17 +179,19 @@ impl Deliveries {
         };
         (worker.missed, worker.has_missed_several) = (None, false);
         if resumed.is_none() {
-            let was_busy = u8::from(!worker.leases.is_empty());
-            (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(was_busy), Some(now));
+            (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(was_busy.into()), Some(now));
             (worker.probation_ends, worker.first_reported) = (None, None);
         }
         let mut lost = Vec::new();
-        for (_, key) in self.held_by(id) {
+        for (_, key) in leases {
+            let expects_resume = self.queues.options(key.subscription).is_some_and(|queue| queue.is_named);
             self.change(key, |entry| match resumed.map(|held| held.binary_search(&key.sequence).is_ok()) {
                 Some(true) => entry.confirm(),
                 Some(false) if entry.lease == QueueLease::Held => lost.push(key),
-                None if !entry.is_interrupted => (entry.lease, entry.is_suspect) = (QueueLease::Unconfirmed, true),
-                Some(false) | None => {}
+                Some(false) => {}
+                None if entry.is_interrupted => {}
+                None if expects_resume => (entry.lease, entry.is_suspect) = (QueueLease::Unconfirmed, true),
+                None => entry.lease = QueueLease::Kept,
             });
         }
         lost

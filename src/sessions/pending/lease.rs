@@ -136,8 +136,12 @@ impl Deliveries {
         let has_lapsed = self.get(key).is_some_and(|entry| entry.is_leased() && !entry.is_over(now));
         if has_lapsed {
             self.change(key, |entry| {
+                // The timeout of a kept lease is the first evidence that its worker restarted.
+                let has_crashed = entry.lease == QueueLease::Kept;
+                entry.is_suspect |= has_crashed;
                 entry.lease = QueueLease::Ended;
-                if entry.is_interrupted {
+                // Neither a crash nor an interruption has a backoff.
+                if has_crashed || entry.is_interrupted {
                     entry.fails_at = NEVER;
                 }
             });
@@ -166,6 +170,7 @@ impl Deliveries {
             if self.restart_timeout(key, now) {
                 let own = self.get(key).filter(|entry| report.is_from_holder(entry)).map(|entry| entry.worker);
                 is_held |= own.is_some();
+                let was_kept = self.is_kept(key);
                 self.change(key, |entry| {
                     if own.is_some() {
                         entry.confirm();
@@ -177,7 +182,7 @@ impl Deliveries {
                     earliest.entry(entry.worker).and_modify(|order| *order = sent.min(*order)).or_insert(sent);
                 });
                 if let Some(worker) = own.flatten() {
-                    self.note_progress(worker, key, report.attempt, now);
+                    self.note_progress(worker, key, report.attempt, was_kept, now);
                 }
             }
         }
@@ -197,15 +202,17 @@ impl Deliveries {
         LeaseRenewal { examined, is_held }
     }
 
-    /// Records what progress proves: that a worker runs two tasks, or has not restarted since an earlier attempt.
-    fn note_progress(&mut self, id: WorkerId, key: PendingKey, attempt: Option<u32>, now: Now) {
+    /// Records what progress proves: that a worker runs two tasks, or has not restarted since it got this one.
+    fn note_progress(&mut self, id: WorkerId, key: PendingKey, attempt: Option<u32>, was_kept: bool, now: Now) {
         self.note_life(id, now);
         let Some((is_started, attempts)) = self.get(key).map(|one| (one.is_started, one.attempts())) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         if is_started && *worker.first_reported.get_or_insert(key.sequence) != key.sequence {
             worker.probation_ends = Some(AT_ONCE);
         }
-        worker.crashes = if attempt.is_some_and(|attempt| attempt < attempts) { 0 } else { worker.crashes };
+        if was_kept || attempt.is_some_and(|attempt| attempt < attempts) {
+            worker.crashes = 0;
+        }
     }
 
     /// Gives an attempt its whole ack timeout again. Returns false if it has already failed or was not sent.

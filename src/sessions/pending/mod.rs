@@ -104,8 +104,12 @@ enum QueueLease {
     Unleased,
     /// It was sent and awaits an answer.
     Held,
-    /// It was sent to a worker that may have restarted since. The lease runs on, but takes no credit.
+    /// Its queue has a name, and its worker has reconnected without `resume`, so it has probably restarted. The lease
+    /// takes no credit, and runs on until that worker can take the next attempt.
     Unconfirmed,
+    /// Its queue has no name, and its worker has reconnected without `resume`, which it may not know. The lease takes
+    /// no credit, and runs on until an answer or its timeout.
+    Kept,
     /// It waits for a backoff to end, or for a worker.
     Ended,
 }
@@ -299,7 +303,7 @@ impl Pending {
     }
 
     const fn is_leased(&self) -> bool {
-        matches!(self.lease, QueueLease::Held | QueueLease::Unconfirmed)
+        matches!(self.lease, QueueLease::Held | QueueLease::Unconfirmed | QueueLease::Kept)
     }
 
     /// Records that the worker has shown that it has the delivery, so that the attempt counts.

@@ -137,5 +137,10 @@ fn frozen_worker_loses_its_stream_and_no_task() {
 
 #[test]
 fn random_fleets_keep_the_five_scheduling_rules() {
-    run_seeds(SEEDS / 2, World::check_scheduling_rules);
+    run_seeds(SEEDS / 2, |world| world.check_scheduling_rules(true));
+}
+
+#[test]
+fn random_fleets_on_unnamed_queues_keep_the_five_scheduling_rules() {
+    run_seeds(SEEDS / 2, |world| world.check_scheduling_rules(false));
 }

@@ -82,11 +82,13 @@ struct RuleCheck<'a> {
     workers: Vec<ModelWorker>,
     tasks: Vec<ModelTask>,
     has_poison: bool,
+    /// Only named queues resend their tasks to a worker that restarts.
+    has_named_queues: bool,
 }
 
 impl World {
     /// Runs healthy workers beside one bad worker, one bad task, or all faults at once.
-    pub(in crate::sessions::simulation) fn check_scheduling_rules(&mut self) {
+    pub(in crate::sessions::simulation) fn check_scheduling_rules(&mut self, has_named_queues: bool) {
         self.limits = Limits::default();
         self.crash();
         let (faults, has_poison) = match self.random.index(FAULTS.len() + 4) {
@@ -101,7 +103,7 @@ impl World {
             [Conduct::Restarts | Conduct::IsReplaced] => 3,
             _ => 1,
         };
-        let mut check = RuleCheck::new(self, faults, has_poison);
+        let mut check = RuleCheck::new(self, faults, has_poison, has_named_queues);
         for _ in 0..1000 {
             check.step(attempts_min);
             let pending = check.check_stored(faults.len() <= 1);
@@ -115,14 +117,15 @@ impl World {
 }
 
 impl<'a> RuleCheck<'a> {
-    fn new(world: &'a mut World, faults: &[Conduct], has_poison: bool) -> Self {
+    fn new(world: &'a mut World, faults: &[Conduct], has_poison: bool, has_named_queues: bool) -> Self {
         let prefetch: Vec<_> =
             (0..=world.random.index(3)).map(|_| world.random.pick(&[1, 1, 2, 8, UNLIMITED])).collect();
         eprintln!("prefetch {prefetch:?}, faults {faults:?}, poison {has_poison}");
         for (queue, &prefetch) in prefetch.iter().enumerate() {
             let options = json!({
                 "topic": queue.to_string(), "delivery_mode": "at_least_once", "distribution": "shared",
-                "prefetch": (prefetch != UNLIMITED).then_some(prefetch)
+                "prefetch": (prefetch != UNLIMITED).then_some(prefetch),
+                "queue": has_named_queues.then(|| queue.to_string())
             });
             assert_eq!(world.send("fleet", &[event("subscription.requested", "s", options)]), 202);
         }
@@ -143,7 +146,7 @@ impl<'a> RuleCheck<'a> {
             }
         };
         let workers = healthy.iter().chain(faults).enumerate().map(start).collect();
-        Self { world, prefetch, workers, tasks: Vec::new(), has_poison }
+        Self { world, prefetch, workers, tasks: Vec::new(), has_poison, has_named_queues }
     }
 
     fn step(&mut self, attempts_min: u64) {
@@ -190,22 +193,26 @@ impl<'a> RuleCheck<'a> {
         let worker = &mut self.workers[index];
         let held: Vec<_> = worker.running.drain(..).map(|run| run.task).collect();
         let is_first_poisoning = self.has_poison && held.contains(&POISON) && self.tasks[POISON].attempt == 1;
+        let gets_tasks_again = keeps_name && self.has_named_queues;
         for &number in &held {
             let task = &mut self.tasks[number];
             task.was_abandoned = true;
             task.met_unknown_poison = is_first_poisoning && task.attempt == task.max_attempts;
             task.met_false_prefetch =
                 worker.conduct == Conduct::ExitsAfterOne && worker.is_trusted(task, &self.prefetch);
-            task.restarted_holder = (keeps_name && task.attempt < task.max_attempts).then_some(index);
+            task.restarted_holder = (gets_tasks_again && task.attempt < task.max_attempts).then_some(index);
         }
         worker.acks.clear();
         (worker.is_parallel, worker.has_reported) = (false, false);
         worker.restarts += 1;
         if !keeps_name {
             worker.name = format!("{:?}{index}-{}", worker.conduct, worker.restarts);
+            for task in &mut self.tasks {
+                task.restarted_holder.take_if(|holder| *holder == index);
+            }
         }
         let has_attempts = |task: &usize| self.tasks[*task].attempt + 1 < self.tasks[*task].max_attempts;
-        let expects_resend = keeps_name && worker.restarts == 1 && held.iter().all(has_attempts);
+        let expects_resend = gets_tasks_again && worker.restarts == 1 && held.iter().all(has_attempts);
         self.reconnect(index, "");
         let is_resent = |task: &usize| self.workers[index].running.iter().any(|run| run.task == *task);
         assert!(!expects_resend || held.iter().all(is_resent), "rule 5: {held:?} were not resent");

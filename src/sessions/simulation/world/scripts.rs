@@ -8,18 +8,23 @@ use serde_json::{Value, json};
 use super::World;
 use super::fleet::event;
 use crate::limits::Limits;
+use crate::protocol::moment::date_time;
 use crate::sessions::simulation::listener::Listener;
 
 struct FleetScript(World);
 
 impl FleetScript {
     fn new(prefetch: Option<u32>) -> Self {
+        Self::with_name(None, prefetch)
+    }
+
+    fn with_name(name: Option<&str>, prefetch: Option<u32>) -> Self {
         let mut world = World::new(1);
         world.limits = Limits::default();
         world.crash();
         let options = json!({
             "types": "task.submitted", "delivery_mode": "at_least_once", "distribution": "shared",
-            "prefetch": prefetch, "ack_timeout_ms": 600_000
+            "queue": name, "prefetch": prefetch, "ack_timeout_ms": 600_000
         });
         assert_eq!(world.send("fleet", &[event("subscription.requested", "s", options)]), 202);
         Self(world)
@@ -47,12 +52,13 @@ impl FleetScript {
     }
 
     /// Cuts the connection of the worker `name` `cuts` times. Each time, it opens a new stream two seconds later.
-    fn reconnect_without_resume(&mut self, name: &str, mut worker: Listener, cuts: u32) {
+    fn reconnect_without_resume(&mut self, name: &str, mut worker: Listener, cuts: u32) -> Listener {
         for _ in 0..cuts {
             let _unseen = self.0.machine.disconnect(worker.at);
             self.wait(2);
             worker = self.join(name);
         }
+        worker
     }
 
     fn wait(&mut self, seconds: u64) {
@@ -188,7 +194,7 @@ fn a_suspect_that_waits_for_a_long_task_holds_back_no_other_queue() {
 
 #[test]
 fn a_restarted_pod_runs_its_last_attempts_one_by_one() {
-    let mut fleet = FleetScript::new(Some(8));
+    let mut fleet = FleetScript::with_name(Some("tasks"), Some(8));
     let mut pod = fleet.join("pod");
     fleet.submit(0..8, 2);
     fleet.expect(&mut pod, 0..8, 1);
@@ -202,7 +208,7 @@ fn a_restarted_pod_runs_its_last_attempts_one_by_one() {
 
 #[test]
 fn a_pod_that_restarts_twice_gets_new_tasks_and_loses_the_last_attempt_with_its_lease() {
-    let mut fleet = FleetScript::new(Some(1));
+    let mut fleet = FleetScript::with_name(Some("tasks"), Some(1));
     let mut pod = fleet.join("pod");
     fleet.submit(0..1, 3);
     fleet.expect(&mut pod, 0..1, 1);
@@ -222,12 +228,17 @@ fn a_pod_that_restarts_twice_gets_new_tasks_and_loses_the_last_attempt_with_its_
 /// Workers of earlier releases reconnect without `resume`, so the relay cannot tell their reconnects from restarts.
 #[test]
 fn no_other_worker_gets_a_running_task_after_reconnects_without_resume() {
+    check_running_tasks_stay(None);
+    check_running_tasks_stay(Some("tasks"));
+}
+
+fn check_running_tasks_stay(queue: Option<&str>) {
     let reports = [json!({}), json!({"worker_id": "worker", "attempt": 1})];
     let histories = (2..=4).flat_map(|max_attempts| (1..=4).map(move |cuts| (max_attempts, cuts)));
     for (prefetch, tasks) in [(Some(1), 1), (Some(8), 3), (Some(8), 8), (None, 6)] {
         for ((max_attempts, cuts), report) in histories.clone().flat_map(|one| repeat(one).zip(&reports)) {
             eprintln!("prefetch {prefetch:?}, max_attempts {max_attempts}, {cuts} cuts, progress {report}");
-            let mut fleet = FleetScript::new(prefetch);
+            let mut fleet = FleetScript::with_name(queue, prefetch);
             let mut worker = fleet.join("worker");
             fleet.submit(0..tasks, max_attempts);
             fleet.expect(&mut worker, 0..tasks, 1);
@@ -247,10 +258,15 @@ fn no_other_worker_gets_a_running_task_after_reconnects_without_resume() {
 /// The worker runs one task at a time, so it reports progress only on the first.
 #[test]
 fn tasks_that_wait_in_a_worker_stay_there_after_reconnects_without_resume() {
+    check_waiting_tasks_stay(None);
+    check_waiting_tasks_stay(Some("tasks"));
+}
+
+fn check_waiting_tasks_stay(queue: Option<&str>) {
     for (max_attempts, cuts) in (1..=4).flat_map(|max_attempts| (1..=4).map(move |cuts| (max_attempts, cuts))) {
         eprintln!("max_attempts {max_attempts}, {cuts} cuts");
         let report = json!({"worker_id": "worker", "attempt": 1});
-        let mut fleet = FleetScript::new(Some(4));
+        let mut fleet = FleetScript::with_name(queue, Some(4));
         let mut worker = fleet.join("worker");
         fleet.submit(0..4, max_attempts);
         fleet.post("task.progress", 0..1, &report);
@@ -269,7 +285,7 @@ fn tasks_that_wait_in_a_worker_stay_there_after_reconnects_without_resume() {
 
 #[test]
 fn progress_on_an_earlier_attempt_shows_that_a_reconnect_was_no_crash() {
-    let mut fleet = FleetScript::new(Some(1));
+    let mut fleet = FleetScript::with_name(Some("tasks"), Some(1));
     let mut worker = fleet.join("worker");
     fleet.submit(0..1, 3);
     fleet.expect(&mut worker, 0..1, 1);
@@ -408,4 +424,109 @@ fn tasks_that_wait_behind_a_frozen_workers_first_use_no_attempt() {
     fleet.expect(&mut frozen, 0..1, 1);
     fleet.expect(&mut healthy, 1..8, 1);
     assert_eq!(fleet.0.store.rows("dead_letter"), 1);
+}
+
+#[test]
+fn a_restarted_worker_of_an_unnamed_queue_gets_new_tasks_and_its_old_one_times_out() {
+    let mut fleet = FleetScript::new(Some(1));
+    let pod = fleet.join("pod");
+    fleet.submit(0..2, 3);
+    let mut pod = fleet.reconnect_without_resume("pod", pod, 1);
+    fleet.expect(&mut pod, 1..2, 1);
+    let mut idle = fleet.join("idle");
+    fleet.wait(590);
+    // Neither progress on the new task nor further restarts extend the old lease.
+    fleet.post("task.progress", 1..2, &json!({"worker_id": "pod", "attempt": 1}));
+    fleet.expect_nothing(&mut idle);
+    fleet.reconnect_without_resume("pod", pod, 5);
+    fleet.expect(&mut idle, 0..1, 2);
+}
+
+#[test]
+fn a_kept_task_becomes_a_suspect_only_if_it_times_out() {
+    for has_restarted in [false, true] {
+        let mut fleet = FleetScript::new(Some(4));
+        let worker = fleet.join("worker");
+        fleet.submit(0..3, 3);
+        let mut worker = fleet.reconnect_without_resume("worker", worker, 1);
+        fleet.ack(1..3);
+        if has_restarted {
+            fleet.wait(600);
+            fleet.expect(&mut worker, 0..1, 2);
+        }
+        fleet.post("task.progress", 0..1, &json!({}));
+        fleet.submit(3..4, 1);
+        fleet.expect(&mut worker, if has_restarted { 0..0 } else { 3..4 }, 1);
+    }
+}
+
+#[test]
+fn reconnects_without_resume_leave_a_worker_of_an_unnamed_queue_healthy() {
+    for reports_progress in [false, true] {
+        let mut fleet = FleetScript::new(Some(2));
+        let mut worker = fleet.join("worker");
+        fleet.submit(0..1, 3);
+        let _rejecting = fleet.join("rejecting");
+        fleet.submit(1..2, 2);
+        for _ in 0..5 {
+            if reports_progress {
+                fleet.post("task.progress", 0..1, &json!({}));
+            }
+            worker = fleet.reconnect_without_resume("worker", worker, 1);
+        }
+        fleet.nack(1..2);
+        fleet.expect(&mut worker, 1..2, 2);
+    }
+}
+
+#[test]
+fn a_kept_task_that_waits_behind_a_running_one_survives_a_cut_at_its_timeout() {
+    let mut fleet = FleetScript::new(Some(2));
+    let worker = fleet.join("worker");
+    fleet.submit(0..2, 3);
+    let mut idle = fleet.join("idle");
+    let worker = fleet.reconnect_without_resume("worker", worker, 1);
+    fleet.post("task.progress", 0..1, &json!({}));
+    fleet.wait(599);
+    fleet.reconnect_without_resume("worker", worker, 1);
+    fleet.expect_nothing(&mut idle);
+}
+
+#[test]
+fn a_draining_worker_returns_a_kept_task_without_using_an_attempt() {
+    let mut fleet = FleetScript::new(Some(2));
+    let worker = fleet.join("worker");
+    fleet.submit(0..2, 3);
+    let worker = fleet.reconnect_without_resume("worker", worker, 1);
+    fleet.post("session.heartbeat", 0..1, &json!({"worker_id": "worker", "draining": true}));
+    fleet.ack(0..1);
+    fleet.kill(&worker);
+    let mut next = fleet.join("next");
+    fleet.expect(&mut next, 1..2, 1);
+}
+
+#[test]
+fn a_kept_task_that_expires_becomes_a_dead_letter() {
+    let mut fleet = FleetScript::new(Some(1));
+    let mut worker = fleet.join("worker");
+    let mut task = event("task.submitted", "0", json!({}));
+    task["expires_at"] = json!(date_time(super::WALL_MS + fleet.0.clock + 30_000));
+    assert_eq!(fleet.0.send("boss", &[task]), 202);
+    fleet.expect(&mut worker, 0..1, 1);
+    let mut worker = fleet.reconnect_without_resume("worker", worker, 1);
+    fleet.wait(60);
+    fleet.expect_nothing(&mut worker);
+    assert_eq!(["pending", "dead_letter"].map(|table| fleet.0.store.rows(table)), [0, 1]);
+}
+
+#[test]
+fn a_kept_task_that_times_out_is_retried_without_a_backoff() {
+    let mut fleet = FleetScript::new(Some(1));
+    let pod = fleet.join("pod");
+    let mut task = event("task.submitted", "0", json!({}));
+    task["delivery"] = json!({"retry": {"backoff_ms": 30_000}});
+    assert_eq!(fleet.0.send("boss", &[task]), 202);
+    let mut pod = fleet.reconnect_without_resume("pod", pod, 1);
+    fleet.wait(600);
+    fleet.expect(&mut pod, 0..1, 2);
 }
