@@ -18,7 +18,7 @@ fn exit(server: &Server, stream: Stream) {
 
 #[test]
 fn workers_that_do_one_task_and_exit_turn_no_other_into_a_dead_letter() {
-    for filter in [shared(), prefetch(1), prefetch(4)] {
+    for filter in [shared(), prefetch(1)] {
         let server = Server::plain();
         server.enrol("s", filter);
         let tasks = [(); 10].map(|()| task_with(json!({"max_attempts": 1})));
@@ -36,6 +36,17 @@ fn workers_that_do_one_task_and_exit_turn_no_other_into_a_dead_letter() {
         }
         assert_eq!((server.stat("acknowledged"), server.stat("deadLettered")), (10, 0));
     }
+}
+
+#[test]
+fn a_new_worker_fills_its_prefetch_with_single_attempt_tasks_also_after_a_restart() {
+    let (mut server, mut worker) = queue(prefetch(8));
+    let tasks = [(); 9].map(|()| task_with(json!({"max_attempts": 1, "ack_timeout_ms": 600_000})));
+    server.submit(&tasks);
+    worker.expect_tasks(&tasks[..8]);
+    expect_no_task(&server, &mut worker);
+    server.crash();
+    Stream::open(&server, "s").expect_tasks(&tasks[..8]);
 }
 
 #[test]

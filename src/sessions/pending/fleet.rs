@@ -37,6 +37,8 @@ pub(super) struct WorkerFleet {
     /// The crashes that a new worker starts with, because a worker in a crash loop may have a new name each time.
     pub(super) crashes: u8,
     pub(super) replacement_due: Option<Deadline>,
+    /// A process exited after one answer and abandoned other tasks, so the next may not use its `prefetch` either.
+    pub(super) is_prefetch_doubted: bool,
 }
 
 impl WorkerFleet {
@@ -94,6 +96,8 @@ impl Deliveries {
         let Some(id) = answered.worker else { return };
         self.note_life(id, now);
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
+        let is_second_answer = worker.probation_ends.is_some_and(|end| end != AT_ONCE);
+        self.fleet.is_prefetch_doubted &= !is_second_answer;
         worker.probation_ends = Some(worker.probation_ends.map_or(now.after(EXIT_TIME), |_| AT_ONCE));
         if has_failed {
             // Only the process that received a task can reject it, so the reconnects were no crashes.
@@ -141,6 +145,9 @@ impl Deliveries {
         let Some(worker) = self.fleet.workers.get(&id) else { return };
         if why == Departure::Failure && !(worker.leases.is_empty() && worker.failed_tasks.is_empty()) {
             self.fleet.crashes = worker.crashes.saturating_add(1);
+        }
+        if why == Departure::Failure && worker.is_pausing(now) && !worker.held.is_empty() {
+            self.fleet.is_prefetch_doubted = true;
         }
         if worker.health() == WorkerHealth::Healthy && worker.last_active.is_some() {
             self.fleet.replacement_due = Some(now.after(REPLACEMENT_TIME));

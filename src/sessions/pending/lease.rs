@@ -208,7 +208,8 @@ impl Deliveries {
         let Some((is_started, attempts)) = self.get(key).map(|one| (one.is_started, one.attempts())) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         if is_started && *worker.first_reported.get_or_insert(key.sequence) != key.sequence {
-            worker.probation_ends = Some(AT_ONCE);
+            let was_on_probation = worker.probation_ends.replace(AT_ONCE) != Some(AT_ONCE);
+            self.fleet.is_prefetch_doubted &= !was_on_probation;
         }
         if was_kept || attempt.is_some_and(|attempt| attempt < attempts) {
             worker.crashes = 0;

@@ -118,7 +118,8 @@ where
         }
         let LaneHead { risk, options, holder, .. } = head;
         let healthy_from = self.health_wait_ends(worker, risk)?;
-        let safe_from = worker.danger_ends(risk, options.prefetch, holder.is_none())?;
+        let is_prefetch_doubted = self.deliveries.fleet.is_prefetch_doubted;
+        let safe_from = worker.danger_ends(risk, options.prefetch, holder.is_none(), is_prefetch_doubted)?;
         let prefers_health = risk.is_retry || risk.is_last;
         let packs_suspects = risk.is_suspect && options.prefetch < usize::MAX;
         Some(WorkerOffer {

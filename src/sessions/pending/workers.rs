@@ -120,7 +120,13 @@ impl QueueWorker {
 
     /// Returns when it can take an attempt without endangering a task, or `None` if it must answer first.
     /// `is_handover` is false if the worker itself still has the task's lease.
-    pub(super) fn danger_ends(&self, risk: AttemptRisk, prefetch: usize, is_handover: bool) -> Option<Deadline> {
+    pub(super) fn danger_ends(
+        &self,
+        risk: AttemptRisk,
+        prefetch: usize,
+        is_handover: bool,
+        is_prefetch_doubted: bool,
+    ) -> Option<Deadline> {
         if !risk.is_at_risk() {
             return Some(AT_ONCE);
         }
@@ -132,7 +138,7 @@ impl QueueWorker {
             from = self.at_risk_limit_ends()?;
         }
         if risk.is_last {
-            from = from.max(self.last_attempt_wait_ends(risk, prefetch)?);
+            from = from.max(self.last_attempt_wait_ends(risk, prefetch, is_prefetch_doubted)?);
         }
         Some(from)
     }
@@ -151,11 +157,16 @@ impl QueueWorker {
     }
 
     /// Returns from when it can be expected to start a last attempt.
-    fn last_attempt_wait_ends(&self, risk: AttemptRisk, prefetch: usize) -> Option<Deadline> {
+    fn last_attempt_wait_ends(
+        &self,
+        risk: AttemptRisk,
+        prefetch: usize,
+        is_prefetch_doubted: bool,
+    ) -> Option<Deadline> {
         if self.is_frozen() {
             return None;
         }
-        if self.awaits_first_task() || self.may_fill_prefetch(risk, prefetch) {
+        if self.awaits_first_task() || self.may_fill_prefetch(risk, prefetch, is_prefetch_doubted) {
             return Some(AT_ONCE);
         }
         self.probation_ends
@@ -170,9 +181,21 @@ impl QueueWorker {
         self.held.is_empty() && self.probation_ends.is_none()
     }
 
-    /// Returns whether `prefetch` overrides its probation, so that long tasks with one attempt run in parallel.
-    fn may_fill_prefetch(&self, risk: AttemptRisk, prefetch: usize) -> bool {
-        let has_several_slots = (2..usize::MAX).contains(&prefetch);
-        has_several_slots && !risk.is_retry && self.first_reported.is_some()
+    /// Returns whether it is in the pause that follows its first answer.
+    pub(super) fn is_pausing(&self, now: Now) -> bool {
+        self.probation_ends.is_some_and(|end| !end.is_due(now))
+    }
+
+    /// Returns whether an explicit `prefetch` overrides its probation, so that last attempts run in parallel.
+    fn may_fill_prefetch(&self, risk: AttemptRisk, prefetch: usize, is_prefetch_doubted: bool) -> bool {
+        if !(2..usize::MAX).contains(&prefetch) {
+            return false;
+        }
+        if !risk.is_retry && self.first_reported.is_some() {
+            return true;
+        }
+        let has_answered = self.probation_ends.is_some();
+        let follows_failure = is_prefetch_doubted || risk.is_suspect || self.health() != WorkerHealth::Healthy;
+        !has_answered && !follows_failure
     }
 }

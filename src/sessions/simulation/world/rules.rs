@@ -43,7 +43,7 @@ struct ModelTask {
     was_abandoned: bool,
     /// Its last attempt ran beside the poison task's first, when nothing marked that task as dangerous.
     met_unknown_poison: bool,
-    /// Its only attempt went to a worker that runs one task, but reports progress and has a larger `prefetch`.
+    /// Its last attempt went to a worker that runs one task, but has a larger `prefetch`.
     met_false_prefetch: bool,
     /// The worker that has restarted under the same name while it held the task, until the task is sent again.
     restarted_holder: Option<usize>,
@@ -196,10 +196,10 @@ impl<'a> RuleCheck<'a> {
         let gets_tasks_again = keeps_name && self.has_named_queues;
         for &number in &held {
             let task = &mut self.tasks[number];
-            task.was_abandoned = true;
+            let was_suspect = std::mem::replace(&mut task.was_abandoned, true);
             task.met_unknown_poison = is_first_poisoning && task.attempt == task.max_attempts;
-            task.met_false_prefetch =
-                worker.conduct == Conduct::ExitsAfterOne && worker.is_trusted(task, &self.prefetch);
+            let has_several_slots = (2..UNLIMITED).contains(&self.prefetch[task.queue]);
+            task.met_false_prefetch = worker.conduct == Conduct::ExitsAfterOne && has_several_slots && !was_suspect;
             task.restarted_holder = (gets_tasks_again && task.attempt < task.max_attempts).then_some(index);
         }
         worker.acks.clear();

@@ -112,7 +112,22 @@ impl FleetScript {
 
 #[test]
 fn a_slow_one_task_worker_gets_only_one_last_attempt() {
-    let mut fleet = FleetScript::new(Some(4));
+    run_one_task_workers(&mut FleetScript::new(None));
+    run_one_task_workers(&mut FleetScript::new(Some(1)));
+    run_one_task_workers(&mut after_a_one_task_worker(4));
+}
+
+/// Returns a fleet whose first worker took two tasks, answered one and exited.
+fn after_a_one_task_worker(prefetch: u32) -> FleetScript {
+    let mut fleet = FleetScript::new(Some(prefetch));
+    let worker = fleet.join("worker");
+    fleet.submit(100..102, 1);
+    fleet.ack(100..101);
+    fleet.kill(&worker);
+    fleet
+}
+
+fn run_one_task_workers(fleet: &mut FleetScript) {
     fleet.submit(0..8, 1);
     for task in 0..8 {
         let mut worker = fleet.join("worker");
@@ -340,7 +355,7 @@ fn progress_on_two_tasks_ends_the_probation() {
 
 #[test]
 fn long_tasks_with_one_attempt_fill_the_prefetch_after_the_first_progress() {
-    let mut fleet = FleetScript::new(Some(8));
+    let mut fleet = after_a_one_task_worker(8);
     let mut worker = fleet.join("worker");
     fleet.submit(0..9, 1);
     fleet.post("task.progress", 0..1, &json!({}));
@@ -413,7 +428,7 @@ fn a_rejecting_worker_leaves_last_attempts_to_a_healthy_workers_replacement() {
 
 #[test]
 fn tasks_that_wait_behind_a_frozen_workers_first_use_no_attempt() {
-    let mut fleet = FleetScript::new(Some(8));
+    let mut fleet = FleetScript::new(None);
     let mut frozen = fleet.join("frozen");
     fleet.submit(0..8, 1);
     fleet.wait(590);
@@ -529,4 +544,50 @@ fn a_kept_task_that_times_out_is_retried_without_a_backoff() {
     let mut pod = fleet.reconnect_without_resume("pod", pod, 1);
     fleet.wait(600);
     fleet.expect(&mut pod, 0..1, 2);
+}
+
+#[test]
+fn a_new_worker_fills_its_prefetch_and_pauses_after_its_first_answer() {
+    let mut fleet = FleetScript::new(Some(8));
+    let mut worker = fleet.join("worker");
+    fleet.submit(0..9, 1);
+    fleet.ack(0..1);
+    fleet.expect(&mut worker, 0..8, 1);
+    fleet.wait(4);
+    fleet.expect(&mut worker, 8..9, 1);
+}
+
+#[test]
+fn a_new_worker_fills_its_prefetch_with_last_retries() {
+    let mut fleet = FleetScript::new(Some(4));
+    let _rejecting = fleet.join("rejecting");
+    fleet.submit(0..4, 2);
+    let mut worker = fleet.join("worker");
+    fleet.nack(0..4);
+    fleet.expect(&mut worker, 0..4, 2);
+}
+
+#[test]
+fn prefetch_is_honoured_after_one_crash_but_not_in_a_crash_loop() {
+    let mut fleet = FleetScript::new(Some(4));
+    fleet.submit(0..12, 1);
+    for tasks in [0..4, 4..8, 8..9] {
+        let mut worker = fleet.join("worker");
+        fleet.expect(&mut worker, tasks, 1);
+        fleet.kill(&worker);
+    }
+}
+
+#[test]
+fn prefetch_is_honoured_again_once_a_new_worker_starts_two_tasks() {
+    for report in ["event.acknowledged", "task.progress"] {
+        let mut fleet = after_a_one_task_worker(4);
+        let _first = fleet.join("first");
+        fleet.submit(0..4, 3);
+        fleet.post(report, 0..2, &json!({}));
+        fleet.post("session.heartbeat", 0..1, &json!({"worker_id": "first", "draining": true}));
+        let mut second = fleet.join("second");
+        fleet.submit(4..8, 1);
+        fleet.expect(&mut second, 4..8, 1);
+    }
 }
