@@ -396,3 +396,19 @@ fn a_draining_worker_that_is_killed_uses_the_attempt_of_its_running_task() {
     expect_attempt(&mut staying, &tasks[0], 2);
     expect_attempt(&mut staying, &tasks[1], 1);
 }
+
+#[test]
+fn tasks_that_fail_twice_in_an_outage_do_not_wait_for_the_only_worker_that_missed_it() {
+    let (server, mut busy) = queue(with(prefetch(1), "ack_timeout_ms", 600_000));
+    let long = task();
+    server.submit(from_ref(&long));
+    expect_attempt(&mut busy, &long, 1);
+    let _workers = ["a", "b", "c", "d"].map(|name| named(&server, name));
+    let tasks = [(); 4].map(|()| task_with(json!({"backoff_ms": 0})));
+    server.submit(&tasks);
+    for attempt in 1..=2 {
+        wait_until("the four tasks run", || pending(&server, "attempts")[1..] == [attempt; 4]);
+        server.accept("s", &tasks.each_ref().map(|task| nack(task, true)));
+    }
+    wait_until("the last attempts run", || pending(&server, "attempts") == [1, 3, 3, 3, 3]);
+}

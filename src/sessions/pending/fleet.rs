@@ -99,6 +99,7 @@ impl Deliveries {
         let is_second_answer = worker.probation_ends.is_some_and(|end| end != AT_ONCE);
         self.fleet.is_prefetch_doubted &= !is_second_answer;
         worker.probation_ends = Some(worker.probation_ends.map_or(now.after(EXIT_TIME), |_| AT_ONCE));
+        worker.has_rejected = has_failed;
         if has_failed {
             // Only the process that received a task can reject it, so the reconnects were no crashes.
             if answered.lease == QueueLease::Kept {
@@ -132,6 +133,7 @@ impl Deliveries {
         let Some(entry @ &Pending { worker: Some(id), .. }) = entry.filter(is_overdue) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         note_failure(worker, entry.content, now);
+        worker.has_rejected = false;
         if worker.last_active.is_none_or(|last| last.after(entry.policy().ack_timeout()) <= entry.fails_at) {
             let (first, _) = worker.missed.get_or_insert_with(|| (entry.event_id.clone(), entry.attempts()));
             worker.has_missed_several |= *first != entry.event_id;

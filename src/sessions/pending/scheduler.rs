@@ -60,6 +60,8 @@ struct QueueScheduler<'a, Live, Connected> {
     total_prefetch: usize,
     /// Computed only if a worker is unhealthy.
     best_health: OnceCell<Option<WorkerHealth>>,
+    /// Computed only if a worker has rejected one or two tasks.
+    is_outage: OnceCell<bool>,
     /// Stands in for the workers that have no record yet.
     new_worker: QueueWorker,
 }
@@ -137,9 +139,24 @@ where
         worker.health() != WorkerHealth::Healthy && Some(worker.health()) != best()
     }
 
+    /// Returns whether more workers reject tasks than are healthy, which points to a cause outside the workers.
+    fn is_outage(&self) -> bool {
+        *self.is_outage.get_or_init(|| {
+            let workers = self.connected.clone().chain(self.deliveries.fleet.expected_back()).map(|id| self.worker(id));
+            let rejecting = workers.clone().filter(|worker| worker.is_rejecting()).count();
+            let healthy = workers.filter(|worker| worker.health() == WorkerHealth::Healthy).count();
+            rejecting > healthy
+        })
+    }
+
+    /// Returns whether an outage explains a worker's one or two failures.
+    fn is_excused(&self, worker: &QueueWorker) -> bool {
+        worker.health() == WorkerHealth::Failed && worker.is_rejecting() && self.is_outage()
+    }
+
     /// Returns until when a worker leaves an attempt to a healthier one, or `None` if it does so until it recovers.
     fn health_wait_ends(&self, worker: &QueueWorker, risk: AttemptRisk) -> Option<Deadline> {
-        if self.has_healthier_peer(worker) {
+        if self.has_healthier_peer(worker) && !self.is_excused(worker) {
             return worker.penalty_ends(risk);
         }
         let awaits_replacement = risk.is_last && risk.is_retry && worker.health() == WorkerHealth::FailedRepeatedly;
@@ -169,6 +186,7 @@ impl Deliveries {
             now: Deadline(now.0),
             total_prefetch: self.queues.largest_prefetch(),
             best_health: OnceCell::new(),
+            is_outage: OnceCell::new(),
             new_worker: QueueWorker::default(),
         };
         // Only the oldest suspect gets a reservation.

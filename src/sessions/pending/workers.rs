@@ -61,6 +61,8 @@ pub(super) struct QueueWorker {
     pub(super) is_named: bool,
     /// The checksums of the first few tasks that it rejected or let time out since its last ack.
     pub(super) failed_tasks: Vec<u32>,
+    /// Its latest attempt ended with a retryable nack.
+    pub(super) has_rejected: bool,
     /// How many streams in a row ended without an ack, including those of the workers that it replaced.
     pub(super) crashes: u8,
     pub(super) failed_at: Option<Now>,
@@ -88,6 +90,11 @@ impl QueueWorker {
             (None, FAILURES_BEFORE_PAUSE..) => WorkerHealth::FailedRepeatedly,
             (None, _) => WorkerHealth::Failed,
         }
+    }
+
+    /// Returns whether it is unhealthy because it rejects tasks, and not because it hangs or keeps crashing.
+    pub(super) const fn is_rejecting(&self) -> bool {
+        self.has_rejected && self.crashes <= 1
     }
 
     /// Counts the confirmed leases whose queue and risk match.

@@ -591,3 +591,56 @@ fn prefetch_is_honoured_again_once_a_new_worker_starts_two_tasks() {
         fleet.expect(&mut second, 4..8, 1);
     }
 }
+
+/// Returns a fleet in which `busy` workers run long tasks, and the streams of two idle workers.
+fn two_idle_workers_beside(busy: u64) -> (FleetScript, [Listener; 2]) {
+    let mut fleet = FleetScript::new(Some(1));
+    for number in 0..busy {
+        fleet.join(&format!("busy{number}"));
+    }
+    fleet.submit(100..100 + busy, 3);
+    let idle = ["first", "second"].map(|name| fleet.join(name));
+    (fleet, idle)
+}
+
+#[test]
+fn rejecting_workers_get_a_last_retry_only_if_they_outnumber_the_healthy_ones() {
+    for (busy, retried) in [(1, 0..1), (2, 0..0), (3, 0..0)] {
+        let (mut fleet, [mut first, mut second]) = two_idle_workers_beside(busy);
+        fleet.submit(0..1, 3);
+        fleet.expect(&mut first, 0..1, 1);
+        fleet.nack(0..1);
+        fleet.expect(&mut second, 0..1, 2);
+        fleet.nack(0..1);
+        fleet.wait(60);
+        fleet.expect(&mut first, retried, 3);
+        fleet.expect_nothing(&mut second);
+    }
+}
+
+#[test]
+fn a_long_outage_leaves_last_retries_to_the_healthy_worker() {
+    let (mut fleet, _rejecting) = two_idle_workers_beside(1);
+    for task in 0..20 {
+        fleet.submit(task..task + 1, 3);
+        for _ in 0..3 {
+            fleet.nack(task..task + 1);
+            fleet.wait(4);
+        }
+    }
+    assert_eq!(fleet.0.store.rows("dead_letter"), 2, "only two failures of a worker are excused");
+}
+
+#[test]
+fn timeouts_on_most_workers_are_not_an_outage() {
+    let (mut fleet, _frozen) = two_idle_workers_beside(1);
+    fleet.submit(0..2, 2);
+    for _ in 0..2 {
+        fleet.wait(301);
+        fleet.post("task.progress", 100..101, &json!({}));
+    }
+    for name in ["first", "second"] {
+        let mut reconnected = fleet.join(name);
+        fleet.expect_nothing(&mut reconnected);
+    }
+}
