@@ -99,6 +99,65 @@ fn a_client_that_opens_its_stream_first_can_choose_the_version() {
     assert_eq!(stream.skip_to("task.submitted")["spec_version"], "0.2");
 }
 
+/// Posts `session.opened` and a task in version 0.2, and returns whether the stream gets the task in that version.
+#[track_caller]
+fn switches_to_v02(server: &Server, session: &str, stream: &mut Stream) -> bool {
+    server.accept(session, &[v02(event("session.opened", json!({})))]);
+    server.accept(session, &[v02(task())]);
+    let received = stream.skip_to("task.submitted");
+    received == v02(received.clone())
+}
+
+#[test]
+fn session_opened_sets_the_version_of_a_stream_that_was_opened_first() {
+    let mut server = Server::plain();
+    let mut stream = Stream::first(&server, "local");
+    server.accept("local", &[v02(event("session.opened", json!({})))]);
+    expect_v02(&mut stream, "session.ready");
+    for restarts in [false, true] {
+        if restarts {
+            assert!(server.term().success());
+            server.crash();
+            stream = Stream::open(&server, "local");
+        }
+        // A producer of version 0.1 does not change it back.
+        server.accept("local", &[event("session.opened", json!({})), task()]);
+        expect_v02(&mut stream, "task.submitted");
+    }
+}
+
+#[test]
+fn session_opened_sets_the_version_after_an_earlier_client_or_session_has_gone() {
+    let server = Server::plain();
+    server.open("local");
+    drop(Stream::first(&server, "local"));
+    // The session's owner may learn of the stream's end after the next stream has attached.
+    wait_until("the earlier client is forgotten", || {
+        server.metric("connections", "kind=\"sse\"") == 0
+            && switches_to_v02(&server, "local", &mut Stream::open(&server, "local"))
+    });
+    assert!(switches_to_v02(&server, "expired", &mut Stream::resume(&server, "expired", "forgotten")));
+}
+
+#[test]
+fn a_v02_producer_does_not_change_the_version_that_a_v01_client_chose() {
+    let mut server = Server::plain();
+    server.open("before");
+    server.enrol("subscribed", json!({"types": "tool.*"}));
+    let mut streams = Vec::from(["before", "after", "subscribed"].map(|name| (name, Stream::open(&server, name))));
+    server.open("after");
+    streams.push(("explicit", Stream::with(&server, &[("session_id", "explicit"), ("spec_version", "0.1")], &[])));
+    for (session, stream) in &mut streams {
+        assert!(!switches_to_v02(&server, session, stream), "{session}");
+    }
+    let last = event("tool.call.started", json!({}));
+    server.accept("before", from_ref(&last));
+    assert!(server.term().success());
+    server.crash();
+    let mut resumed = Stream::resume(&server, "before", last["id"].as_str().unwrap());
+    assert!(!switches_to_v02(&server, "before", &mut resumed));
+}
+
 #[test]
 fn each_version_has_its_own_number_and_types() {
     let server = Server::plain();

@@ -86,7 +86,11 @@ pub(super) fn open_in(
 
 /// Changes a session's envelope version and emits `session.ready`. Returns false if the version is the same.
 pub(super) fn set_version(desk: &mut Desk, at: Moment, of: SessionRef, version: EnvelopeVersion) -> bool {
-    let Some(session) = desk.book.get_mut(of).filter(|session| session.version != version) else { return false };
+    let Some(session) = desk.book.get_mut(of) else { return false };
+    session.is_version_chosen = true;
+    if session.version == version {
+        return false;
+    }
     (session.version, session.is_version_unsaved) = (version, true);
     save(desk, of);
     announce_ready(desk, at, of);

@@ -250,7 +250,9 @@ impl SessionOwner {
         }
         self.route_announcements(at, sent);
         workers::attach(&mut self.desk, at, session, (core, conn), options);
-        let Some(open) = self.desk.book.get(session) else { return };
+        let Some(open) = self.desk.book.get_mut(session) else { return };
+        // In a new session, `Last-Event-ID` comes from an earlier one, whose version is unknown.
+        open.is_version_chosen |= last_event_id.is_some() && open.stage == SessionStage::Ready;
         let attached = Ok(Attached { session, heartbeat: open.heartbeat });
         sent.push_back((core, SessionMail::Attached { conn, attached }));
         let reader = LogReader::begin(&mut self.desk, at, session, (core, conn), last_event_id);

@@ -173,7 +173,7 @@ impl SessionOwner {
         let desk = &mut self.desk;
         if matches!(action, ControlAction::Open(_) | ControlAction::Capabilities | ControlAction::Subscribe) {
             // Every producer posts `session.opened`, which must not change what other clients' streams receive.
-            let is_used = desk.book.get(of).is_some_and(|one| !one.viewers.is_empty() || !one.subscriptions.is_empty());
+            let is_used = desk.book.get(of).is_some_and(|session| session.is_version_in_use());
             if !(is_used && matches!(action, ControlAction::Open(_))) {
                 lives::set_version(desk, at, of, event.version());
             }

@@ -61,6 +61,7 @@ pub(crate) fn leave(
     }
     let held = session.deliveries.remove_worker(viewer.worker);
     session.viewers.leave(stream.0, stream.1);
+    session.is_version_chosen &= !session.viewers.is_empty();
     take_back(desk, at, of, held, why);
 }
 

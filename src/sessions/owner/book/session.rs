@@ -107,6 +107,8 @@ pub struct OpenSession {
     /// The version in which its streams get events.
     pub(crate) version: EnvelopeVersion,
     pub(crate) is_version_unsaved: bool,
+    /// A client has asked for `version`, or resumed a stream in it, since the session last lost all its streams.
+    pub(crate) is_version_chosen: bool,
     /// Its replayable history from before the last restart, oldest first.
     pub(crate) restored: VecDeque<HistorySpan>,
     /// The highest sequence that a live stream may have received with an `id:` line.
@@ -233,6 +235,7 @@ impl OpenSession {
             last_shown: 0,
             version: EnvelopeVersion::V01,
             is_version_unsaved: false,
+            is_version_chosen: false,
             waiting_since_ms: None,
             held: HeldEvents::default(),
             superseded: Vec::new(),
@@ -275,6 +278,12 @@ impl OpenSession {
         let is_working = !self.viewers.is_empty() && (self.deliveries.has_active() || !self.held.is_empty());
         let has_idle_time = !is_working && !self.is_local() && !limits.session_idle_time.is_zero();
         has_idle_time.then(|| self.last_traffic.after(limits.session_idle_time).max(self.stays_until))
+    }
+
+    /// Returns whether a client is known to depend on the current envelope version.
+    pub(crate) fn is_version_in_use(&self) -> bool {
+        let is_chosen = self.is_version_chosen || self.version != EnvelopeVersion::default();
+        !self.subscriptions.is_empty() || (is_chosen && !self.viewers.is_empty())
     }
 
     /// Returns the session's next timer.
