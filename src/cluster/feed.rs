@@ -1,5 +1,7 @@
 //! Reads the whole stream in order, across reconnects, and reports gaps.
 //!
+//! The newest records refill the cores' buffers. The records before those are only indexed.
+//!
 //! The stream only discards its oldest records, so sequence numbers are consecutive: a jump means that records were
 //! discarded unread. After a reconnect, the last record is read again. If it has changed, the stream was replaced.
 
@@ -23,11 +25,24 @@ const REGRESSIONS_MAX: u32 = 3;
 const READ_AHEAD_BYTES: usize = 4 << 20;
 
 pub(super) enum FeedEvent {
+    /// A starting relay need not delay its `Join` any longer, because indexing is over or has been interrupted.
+    MayJoin,
     /// The next record does not follow the previous one.
-    Gap,
+    Gap(GapKind),
     /// The last record read is no longer the one with its sequence number. Reading starts over.
     Rewind,
+    /// A record from before the refill.
+    OldRecord(StoredRecord, OwnedSemaphorePermit),
     Record(StoredRecord, OwnedSemaphorePermit),
+}
+
+/// What has become of the records before a gap.
+#[derive(Clone, Copy)]
+pub(super) enum GapKind {
+    /// The stream still has some of them, so their index stays valid.
+    Interior,
+    /// They were discarded or may have been replaced.
+    Restart,
 }
 
 /// Identifies the stream that the feed reads, for cursors.
@@ -59,6 +74,8 @@ struct StreamFollower {
     events: Sender<FeedEvent>,
     /// The sequence number and checksum of the last record read.
     last: Option<(u64, u32)>,
+    /// The sequence number at which the refill begins.
+    refill_from: u64,
     regressions: u32,
     read_ahead: Arc<Semaphore>,
 }
@@ -66,7 +83,7 @@ struct StreamFollower {
 /// Sends the stream's records to `events` until that channel closes.
 pub(super) async fn follow(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
     let read_ahead = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
-    let mut follower = StreamFollower { context, events, last: None, regressions: 0, read_ahead };
+    let mut follower = StreamFollower { context, events, last: None, refill_from: 0, regressions: 0, read_ahead };
     let mut logged = String::new();
     while !follower.events.is_closed() {
         if follower.context.stream.is_connected()
@@ -75,6 +92,8 @@ pub(super) async fn follow(context: Arc<ClusterContext>, events: Sender<FeedEven
         {
             tracing::warn!("reading the NATS stream failed and will be retried: {error}");
             logged = error;
+            // An idle stream may have no further record until this relay writes one.
+            let _ends_the_loop = follower.send(FeedEvent::MayJoin).await;
         }
         sleep(RETRY_DELAY).await;
     }
@@ -97,7 +116,11 @@ impl StreamFollower {
                 identify(&self.context);
                 let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
                 let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
-                state.last_sequence.saturating_sub(records).max(1)
+                self.refill_from = state.last_sequence.saturating_sub(records);
+                if self.refill_from <= state.first_sequence {
+                    self.send(FeedEvent::MayJoin).await?;
+                }
+                1
             }
         };
         self.regressions = 0;
@@ -110,18 +133,22 @@ impl StreamFollower {
                 // A replica that is still catching up starts earlier than requested.
                 Some(last) if this.0 < last.0 || this == last => continue,
                 Some(last) if this.0 == last.0 => return self.report(FeedEvent::Rewind).await,
-                Some(last) if this.0 > last.0 + 1 => {
+                Some(last) if this.0 > last.0 + 1 && last.0 >= self.refill_from => {
+                    let is_interior = self.context.stream.first_sequence().await? <= last.0;
+                    let kind = if is_interior { GapKind::Interior } else { GapKind::Restart };
                     // The stream may be a new one that has already discarded the record to compare with.
                     identify(&self.context);
-                    self.report(FeedEvent::Gap).await?;
+                    self.report(FeedEvent::Gap(kind)).await?;
                 }
+                Some(last) if this.0 > last.0 + 1 => identify(&self.context),
                 _ => {}
             }
             self.last = Some(this);
             let bytes = record.payload.len().min(READ_AHEAD_BYTES) as u32;
             let charge =
                 Arc::clone(&self.read_ahead).acquire_many_owned(bytes).await.map_err(|error| error.to_string())?;
-            if self.events.send(FeedEvent::Record(record, charge)).await.is_err() {
+            let event = if record.sequence < self.refill_from { FeedEvent::OldRecord } else { FeedEvent::Record };
+            if self.send(event(record, charge)).await.is_err() {
                 return Ok(());
             }
         }
@@ -131,6 +158,10 @@ impl StreamFollower {
         if let Some((sequence, _)) = self.last.take() {
             self.context.origin.lost_until.fetch_max(sequence + 1, Ordering::Relaxed);
         }
+        self.send(event).await
+    }
+
+    async fn send(&self, event: FeedEvent) -> Result<(), String> {
         self.events.send(event).await.map_err(|error| error.to_string())
     }
 }

@@ -70,8 +70,6 @@ struct ClusterContext {
     origin: feed::StreamOrigin,
     /// Only this thread locks it, and never across an `await`.
     catalog: Mutex<StreamCatalog>,
-    /// Whether a consumer waits for a read from the stream.
-    is_loading: AtomicBool,
     shared: Arc<Shared>,
     link: Arc<ClusterLink>,
     post: PostToCore,
@@ -145,7 +143,6 @@ impl ClusterThread {
                 stream,
                 origin: feed::StreamOrigin::default(),
                 catalog: Mutex::new(StreamCatalog::new(shared.limits.cluster_cold_bytes_max / 3)),
-                is_loading: AtomicBool::new(false),
                 shared,
                 link,
                 post,

@@ -19,6 +19,8 @@ metadata:
   name: aep-relay
 spec:
   replicas: 3
+  # A new pod reads the whole NATS stream before it is ready.
+  progressDeadlineSeconds: 3600
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   selector:
@@ -68,6 +70,7 @@ spec:
             requests: {cpu: "2", memory: 1Gi}
             # The relay sizes its buffers to 75% of this limit.
             limits: {memory: 1Gi}
+          # Unlike /readyz, /livez succeeds while the relay reads the stream.
           startupProbe:
             httpGet: {path: /livez, port: admin}
             periodSeconds: 2

@@ -9,10 +9,8 @@ use std::sync::Arc;
 
 use super::chunk::StreamChunk;
 use super::session::CatalogSession;
-use crate::cluster::issuers::IssuerTable;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{first_arrival, index_of};
-use crate::relay::cursor::UncheckedTag;
 use crate::relay::event::Event;
 use crate::relay::replay::store::LossHorizon;
 
@@ -32,6 +30,11 @@ impl StreamNumbering {
         index_of(arrival).saturating_sub(self.0)
     }
 
+    /// Returns whether an arrival number belongs to an earlier numbering.
+    pub(super) fn is_outdated(self, arrival: u64) -> bool {
+        self.0 > 0 && self.sequence_of(arrival) == 0
+    }
+
     /// Returns an arrival number between the record with this sequence number and the record before it.
     pub(super) fn before(self, sequence: u64) -> u64 {
         first_arrival(self.0 + sequence) - 1
@@ -43,8 +46,6 @@ pub(in crate::cluster) struct StreamCatalog {
     numbering: StreamNumbering,
     /// Changes whenever loaded chunks become outdated.
     version: u64,
-    /// Whether the catalog covers the records before the feed's first.
-    is_complete: bool,
     // The following seven are arrival numbers, or 0.
     /// How far the stream has been read.
     until: u64,
@@ -54,7 +55,7 @@ pub(in crate::cluster) struct StreamCatalog {
     unread: u64,
     /// Where the feed began again after a gap.
     gap: u64,
-    /// The last loss that the backfill has found.
+    /// The last loss among the records that were only indexed.
     hole: u64,
     /// The last event of any session that the catalog has dropped.
     dropped: u64,
@@ -71,9 +72,6 @@ pub(in crate::cluster) struct StreamCatalog {
     unverified: BTreeSet<u32>,
     /// The sequence numbers of the records that a relay's retry has stored again.
     repeats: BTreeSet<u64>,
-    /// The relays that wrote the records before the feed's first, and the feed's revocation of their tags.
-    issuers: IssuerTable,
-    revoked_until_ms: u64,
     /// The sums of [`CatalogSession::bytes`], and their common limit.
     entry_bytes: usize,
     end_bytes: usize,
@@ -87,18 +85,23 @@ impl StreamCatalog {
         Self { bytes_max, ..Self::default() }
     }
 
-    /// Empties the catalog for a feed that begins at the sequence number `first`.
+    /// Empties the catalog for a stream whose oldest record has the sequence number `first`.
     pub(in crate::cluster) fn restart(&mut self, numbering: StreamNumbering, first: u64) {
         let until = numbering.before(first);
-        let gap = if numbering.0 > 0 { until } else { 0 };
-        *self = Self {
-            numbering,
-            version: self.version + 1,
-            is_complete: first == 1,
-            until,
-            gap,
-            ..Self::new(self.bytes_max)
-        };
+        *self = Self { numbering, version: self.version + 1, until, ..Self::new(self.bytes_max) };
+        self.expire_before(first);
+        self.unread = self.floor;
+    }
+
+    /// Records that the feed begins again at this sequence number, after a gap.
+    pub(in crate::cluster) fn on_gap(&mut self, sequence: u64) {
+        self.gap = self.numbering.before(sequence);
+        self.version += 1;
+    }
+
+    /// Records that indexing has found a record missing before this sequence number.
+    pub(in crate::cluster) fn on_hole(&mut self, sequence: u64) {
+        self.hole = self.numbering.before(sequence);
     }
 
     /// Records that the stream has been read up to this record.
@@ -129,7 +132,7 @@ impl StreamCatalog {
         self.trim();
     }
 
-    fn insert(&mut self, session: Box<CatalogSession>) -> u32 {
+    fn insert(&mut self, session: Box<CatalogSession>) {
         let slot = self.vacant.pop().unwrap_or_else(|| {
             self.slots.push(None);
             (self.slots.len() - 1) as u32
@@ -140,7 +143,6 @@ impl StreamCatalog {
         self.by_name.insert(Arc::clone(session.name()), slot);
         self.by_rank.insert(session.rank(), slot);
         self.slots[slot as usize] = Some(session);
-        slot
     }
 
     fn remove(&mut self, slot: u32) -> Option<Box<CatalogSession>> {
@@ -192,43 +194,9 @@ impl StreamCatalog {
         }
     }
 
-    /// Adds the catalog of the earlier records, which lacks those up to the arrival numbers `unread` and, in part,
-    /// `hole`.
-    pub(super) fn prepend(&mut self, mut older: Self, issuers: IssuerTable, (unread, hole): (u64, u64)) {
-        if older.has_unlisted() {
-            self.slots.iter_mut().flatten().for_each(|session| session.doubt_beginning());
-        }
-        let had_unlisted = self.has_unlisted();
-        for mut session in older.slots.into_iter().flatten() {
-            match self.by_name.get(session.name()).copied().and_then(|slot| self.remove(slot)) {
-                // The session's later events may have been dropped.
-                None if had_unlisted => continue,
-                None => {}
-                Some(later) => {
-                    let is_in_order = session.append(*later);
-                    if !is_in_order {
-                        self.disordered = self.disordered.max(session.last_arrival());
-                    }
-                }
-            }
-            let is_regular = session.is_regular();
-            let slot = self.insert(session);
-            self.unverified.extend((!is_regular).then_some(slot));
-        }
-        self.records += older.records;
-        self.record_bytes += older.record_bytes;
-        self.repeats.append(&mut older.repeats);
-        (self.issuers, self.unread, self.hole) = (issuers, unread, hole);
-        self.revoke_tags(0);
-        self.dropped = self.dropped.max(older.dropped);
-        self.floor = self.floor.max(unread);
-        (self.is_complete, self.version, self.stripped) = (true, self.version + 1, 0);
-        self.trim();
-    }
-
     /// Applies a part of a session that was loaded from the arrival number `after` on.
     pub(super) fn verify(&mut self, name: &str, after: u64, chunk: &StreamChunk) {
-        let Some(&slot) = self.by_name.get(name).filter(|_| self.is_complete) else { return };
+        let Some(&slot) = self.by_name.get(name) else { return };
         let floor = self.floor;
         let is_done = self.update(slot, |session| {
             session.verify(after, floor, chunk);
@@ -246,24 +214,13 @@ impl StreamCatalog {
         }
     }
 
-    /// Revokes the tags that were in use at or before the stream time `until_ms`.
-    pub(in crate::cluster) fn revoke_tags(&mut self, until_ms: u64) {
-        self.revoked_until_ms = self.revoked_until_ms.max(until_ms);
-        self.issuers.revoke(self.revoked_until_ms);
-    }
-
-    pub(super) fn is_valid_tag(&self, (tag, highest): UncheckedTag) -> bool {
-        self.issuers.valid_tags().any(|(valid, end)| valid == tag && highest < end)
-    }
-
     /// Returns whether NATS may still have an event that a cursor's entry has passed.
     pub(super) fn retains_before(&self, entry: u64) -> bool {
         index_of(entry.saturating_sub(1)) > self.numbering.sequence_of(self.floor)
     }
 
     pub(super) fn horizon(&self) -> LossHorizon {
-        let unread = if self.is_complete { self.unread } else { self.floor };
-        let forgotten = unread.max(self.dropped.min(self.floor));
+        let forgotten = self.unread.max(self.dropped.min(self.floor));
         LossHorizon { removed: self.floor, forgotten, unattributed: self.gap.max(self.hole), ..LossHorizon::default() }
     }
 
@@ -275,13 +232,13 @@ impl StreamCatalog {
     pub(super) fn indexed(&self, name: &str) -> Option<&CatalogSession> {
         self.session(name).filter(|session| {
             let is_after_gap = session.known_since().max(self.floor + 1) >= self.gap;
-            self.is_complete && session.is_whole() && is_after_gap
+            session.is_whole() && is_after_gap
         })
     }
 
     /// Returns an arrival number after which every event is known to be new and in order.
     pub(in crate::cluster) fn disordered(&self) -> u64 {
-        if self.is_complete && !self.has_unlisted() { self.disordered } else { u64::MAX }
+        if self.has_unlisted() { u64::MAX } else { self.disordered }
     }
 
     /// Returns about how many bytes the records between two arrival numbers have.
@@ -308,10 +265,6 @@ impl StreamCatalog {
     /// Returns whether the stream still has sessions that the catalog has dropped.
     pub(super) fn has_unlisted(&self) -> bool {
         self.dropped > self.floor
-    }
-
-    pub(in crate::cluster) fn is_complete(&self) -> bool {
-        self.is_complete
     }
 
     pub(super) fn numbering(&self) -> StreamNumbering {

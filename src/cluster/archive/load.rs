@@ -185,7 +185,7 @@ impl<'a> ChunkLoader<'a> {
         let lost = self.missing.iter().filter(|(sequence, _)| self.numbering.before(*sequence) > floor);
         chunk.holes = lost.map(|(_, before)| chunk.until.min(*before)).collect();
         chunk.holes.sort_unstable();
-        // The horizon already tells cursors of the losses that the feed or the backfill has found.
+        // The horizon already tells cursors of the losses that the feed has found.
         let reported = self.context.catalog().horizon().unattributed;
         chunk.holes.retain(|hole| self.is_part || *hole > reported);
         chunk.events.retain(|event| event.key.arrival() > floor);

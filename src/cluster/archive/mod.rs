@@ -1,14 +1,12 @@
 //! The NATS stream as the archive of `relay/replay/`: serves the pages that the owners' memory lacks.
 //!
 //! NATS can find records only by sequence number and by session. The relay therefore keeps a `catalog` of the stream's
-//! sessions, which the feed fills, and `backfill` for the records before the feed. Events are loaded in chunks
-//! (`load`), which all readers share for a while (`cache`). `store` answers from both, or names the chunk that it
-//! needs.
+//! sessions, which the feed fills before the relay is ready. Events are loaded in chunks (`load`), which all readers
+//! share for a while (`cache`). `store` answers from both, or names the chunk that it needs.
 //!
 //! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache and the chunk that is being loaded.
 
 mod attributes;
-pub(super) mod backfill;
 mod batch;
 mod cache;
 pub(super) mod catalog;
@@ -19,7 +17,6 @@ mod store;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -40,8 +37,6 @@ use store::{StreamNeed, StreamStore};
 
 /// The chunks that are loaded for one page. The client must then ask again, so a read ends soon after it has left.
 const LOADS_PER_PAGE: usize = 8;
-/// How long a page waits for the backfill before it is returned as it is.
-const BACKFILL_WAIT: Duration = Duration::from_millis(100);
 /// How often NATS is asked which records it has discarded.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -121,14 +116,12 @@ impl StreamArchive {
     async fn load(&mut self, request: &ChunkRequest, batch: Option<&ChunkRequest>) -> Result<(), String> {
         let context = Arc::clone(&self.context);
         let mut loading = std::pin::pin!(load::load(&context, request, batch));
-        context.is_loading.store(true, Ordering::Relaxed);
         let chunks = loop {
             tokio::select! {
                 chunks = &mut loading => break chunks,
                 Some(job) = self.jobs.recv() => self.accept(job),
             }
         };
-        context.is_loading.store(false, Ordering::Relaxed);
         chunks?.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
         Ok(())
     }
@@ -144,11 +137,8 @@ impl StreamArchive {
         let catalog = context.catalog();
         self.cache.follow(&catalog);
         let store = StreamStore::new(&catalog, &self.cache, &read);
-        // A gap in the stream has changed the arrival numbers of a request that began before it.
-        let outcome = if catalog.numbering().sequence_of(read.request.progress.until) == 0 && catalog.gap() > 0 {
+        let outcome = if catalog.numbering().is_outdated(read.request.progress.until) {
             ReadOutcome::Reconnect(read.request.requester)
-        } else if store.awaits_backfill() {
-            ReadOutcome::Missed(read.request)
         } else if store.rejects_cursor() {
             let PageRequest { requester, mut memory, .. } = read.request;
             memory.items.push(PageItem::Gap(GapReason::UnknownCursor));
@@ -159,20 +149,14 @@ impl StreamArchive {
         match (outcome, store.into_need()) {
             (ReadOutcome::Page(page), _) => context.post(owner, RelayNotice::ArchivePage(reader, page)),
             (ReadOutcome::Reconnect(requester), _) => context.post(reader, RelayNotice::PageFailed(requester)),
-            (ReadOutcome::Missed(request), StreamNeed::Chunk(chunk)) => {
+            (ReadOutcome::Missed(request), Some(StreamNeed::Chunk(chunk))) => {
                 return Some(((owner, StreamRead { reader, request, cached }), chunk));
             }
-            (ReadOutcome::Missed(mut request), StreamNeed::Memory(source)) => {
+            (ReadOutcome::Missed(mut request), Some(StreamNeed::Memory(source))) => {
                 request.progress.source = source;
                 context.post(owner, ClusterMail::Returned(reader, Box::new(request)));
             }
-            (ReadOutcome::Missed(request), StreamNeed::Backfill) => {
-                let context = Arc::clone(context);
-                tokio::spawn(async move {
-                    sleep(BACKFILL_WAIT).await;
-                    send_unfinished(&context, (owner, StreamRead { reader, request, cached }));
-                });
-            }
+            (ReadOutcome::Missed(request), None) => context.post(reader, RelayNotice::PageFailed(request.requester)),
         }
         None
     }

@@ -228,46 +228,6 @@ impl CatalogSession {
         self.irregular.drain(..self.irregular.partition_point(|event| event.arrival <= floor).saturating_sub(2));
     }
 
-    /// Appends the entry for the session's later events. Returns whether they all sort after the earlier ones.
-    pub(super) fn append(&mut self, mut later: Self) -> bool {
-        let overlaps = later.lowest.is_some() && later.lowest <= self.highest;
-        if overlaps {
-            self.join_parts_above(later.lowest);
-        }
-        let joined = later.parts.partition_point(|part| part.position <= self.highest);
-        self.last_part_bytes =
-            if joined > 1 { usize::MAX } else { self.last_part_bytes.saturating_add(later.last_part_bytes) };
-        later.parts.drain(..joined).for_each(|part| self.extend_last_part(part));
-        // An event without a position may be a copy too.
-        let may_repeat = overlaps || later.irregular.iter().any(|event| !event.is_sequenced);
-        if may_repeat {
-            let end = later.parts.first().map_or(later.last, |next| next.after);
-            self.extend_last_part(SessionPart { unverified: Some((later.known_since, end)), ..SessionPart::default() });
-            if let Some((first, _)) = self.parts.last_mut().and_then(|part| part.unverified.as_mut()) {
-                *first = later.known_since.min(*first);
-            }
-        }
-        if !may_repeat || !later.parts.is_empty() {
-            self.rank = later.rank;
-            self.ends[1] = std::mem::take(&mut later.ends[1]);
-        }
-        self.parts.append(&mut later.parts);
-        self.duplicates.append(&mut later.duplicates);
-        let start =
-            overlaps.then_some(IrregularEvent { arrival: later.known_since, highest_before: None, is_sequenced: true });
-        for event in start.into_iter().chain(later.irregular) {
-            self.irregular.push(IrregularEvent { highest_before: event.highest_before.max(self.highest), ..event });
-        }
-        self.recent = RecentFingerprints { overwritten: later.recent.overwritten.max(self.highest), ..later.recent };
-        self.last = later.last;
-        self.lowest = self.lowest.into_iter().chain(later.lowest).min();
-        self.highest = self.highest.max(later.highest);
-        self.is_disordered |= later.is_disordered;
-        self.is_whole &= later.is_whole;
-        self.attributes.merge(&later.attributes);
-        !overlaps
-    }
-
     /// Learns from a part that was loaded from the arrival number `after` on which events are duplicates.
     pub(super) fn verify(&mut self, after: u64, floor: u64, chunk: &StreamChunk) {
         for part in self.parts.iter_mut().filter(|part| part.after >= after) {
@@ -299,11 +259,6 @@ impl CatalogSession {
     fn last_expired(&self, floor: u64) -> u64 {
         let unverified = self.parts.iter().filter_map(|part| part.unverified).filter(|(first, _)| *first <= floor);
         unverified.map(|(_, last)| last).fold(self.rank.max(self.last_unverified_expired), u64::max).min(floor)
-    }
-
-    /// Records that the stream may have earlier events of the session.
-    pub(super) fn doubt_beginning(&mut self) {
-        self.is_whole = false;
     }
 
     pub(super) fn drop_ends(&mut self) {

@@ -30,7 +30,6 @@ pub(super) enum StreamNeed {
     Chunk(ChunkRequest),
     /// The owner must continue, with this source.
     Memory(PageSource),
-    Backfill,
 }
 
 pub(super) struct StreamStore<'a> {
@@ -44,7 +43,7 @@ pub(super) struct StreamStore<'a> {
     cached: Option<CachedSession>,
     /// Whether the request resumes that session from a position.
     is_resume: bool,
-    need: Cell<StreamNeed>,
+    need: Cell<Option<StreamNeed>>,
 }
 
 impl<'a> StreamStore<'a> {
@@ -59,26 +58,21 @@ impl<'a> StreamStore<'a> {
             cached: read.cached,
             is_resume: matches!(&progress.phase, ReplayPhase::Positions { asked, .. }
                 if asked.front().is_some_and(|first| first.last_seen().is_some())),
-            need: Cell::new(StreamNeed::Backfill),
+            need: Cell::new(None),
         }
-    }
-
-    /// Returns whether the request's cursor cannot be checked yet.
-    pub(super) fn awaits_backfill(&self) -> bool {
-        self.unchecked.is_some() && !self.catalog.is_complete()
     }
 
     /// Returns whether the request's cursor would skip records that a restore may have replaced.
     pub(super) fn rejects_cursor(&self) -> bool {
-        self.unchecked.is_some_and(|tag| !self.catalog.is_valid_tag(tag) && self.catalog.retains_before(tag.1))
+        self.unchecked.is_some_and(|(_, highest)| self.catalog.retains_before(highest))
     }
 
-    pub(super) fn into_need(self) -> StreamNeed {
+    pub(super) fn into_need(self) -> Option<StreamNeed> {
         self.need.into_inner()
     }
 
     fn miss<T>(&self, need: StreamNeed) -> StoreResult<T> {
-        self.need.set(need);
+        self.need.set(Some(need));
         Err(StoreMiss)
     }
 
@@ -86,7 +80,7 @@ impl<'a> StreamStore<'a> {
     fn parts(&self, name: &str) -> &'a [SessionPart] {
         let (catalog, floor) = (self.catalog, self.catalog.floor());
         match catalog.session(name) {
-            None if catalog.is_complete() && !catalog.has_unlisted() => &[],
+            None if !catalog.has_unlisted() => &[],
             Some(session) if session.last_arrival() <= floor => &[],
             _ => self.catalog.indexed(name).map_or(UNDIVIDED, |session| session.parts(floor)),
         }
@@ -96,7 +90,6 @@ impl<'a> StreamStore<'a> {
         let request = part_request(name, parts, index);
         let newest = self.catalog.session(name).map(|session| session.last_arrival());
         match self.cache.part(&request.key, request.until.or(newest).unwrap_or(u64::MAX).min(self.until)) {
-            Some(part) if part.chunk.is_oversized && !self.catalog.is_complete() => self.miss(StreamNeed::Backfill),
             Some(part) => Ok(part),
             None => self.miss(StreamNeed::Chunk(request)),
         }
@@ -105,7 +98,7 @@ impl<'a> StreamStore<'a> {
     /// Makes sure that the catalog knows which of a session's events in `(after, until]` are duplicates.
     fn verify(&self, session: &CatalogSession, after: u64, until: u64) -> StoreResult<()> {
         let (parts, after) = (session.parts(after.max(self.catalog.floor())), after.max(self.catalog.floor()));
-        let mut begun = parts.iter().take_while(|part| part.after < until && self.catalog.is_complete());
+        let mut begun = parts.iter().take_while(|part| part.after < until);
         match begun.position(|part| part.unverified.is_some_and(|(first, last)| first <= until && last > after)) {
             Some(index) => self.miss(StreamNeed::Chunk(part_request(session.name(), parts, index))),
             None => Ok(()),
@@ -114,9 +107,6 @@ impl<'a> StreamStore<'a> {
 
     /// Makes sure that the catalog has the exact rank and size of every wanted session.
     fn prepare_search(&self, selection: &EventSelection<'_>) -> StoreResult<()> {
-        if !self.catalog.is_complete() {
-            return self.miss(StreamNeed::Backfill);
-        }
         let mut wanted = self.catalog.unverified().filter(|session| is_wanted(session, selection));
         wanted.try_for_each(|session| self.verify(session, 0, self.until))
     }
@@ -214,7 +204,7 @@ impl EventStore for StreamStore<'_> {
     fn horizon(&self) -> LossHorizon {
         let horizon = self.catalog.horizon();
         // An unconfirmed tag here belongs to a cursor that precedes every retained record, so any event may be lost.
-        let is_invalid = self.unchecked.is_some_and(|tag| !self.catalog.is_valid_tag(tag));
+        let is_invalid = self.unchecked.is_some();
         LossHorizon { unattributed: if is_invalid { self.until } else { horizon.unattributed }, ..horizon }
     }
 
@@ -230,7 +220,6 @@ impl EventStore for StreamStore<'_> {
             return self.miss(StreamNeed::Memory(PageSource::Confirmed(cached.last_arrival)));
         }
         match (need, self.catalog.session(name)) {
-            (SessionNeed::Rank, None) if !self.catalog.is_complete() => self.miss(StreamNeed::Backfill),
             (SessionNeed::Rank, session) => {
                 session.map_or(Ok(()), |session| self.verify(session, session.rank(), self.until))?;
                 self.session(name)

@@ -1,11 +1,10 @@
 //! Applies one record of the stream: events go to their owner cores, and notes update the cluster's state.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::ClusterNode;
-use crate::cluster::archive::backfill;
-use crate::cluster::archive::catalog::StreamNumbering;
 use crate::cluster::continuity::RecordOrder;
+use crate::cluster::feed::GapKind;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{
     ClusterNote, ParsedRecord, RESTORED, RecordError, RecordLine, RecordTopic, VERSION, first_arrival,
@@ -25,18 +24,18 @@ impl ClusterNode {
             self.is_halted = true;
             return;
         }
+        if self.view.first == 0 {
+            self.finish_index(stored.sequence);
+        }
         let is_repeat = loop {
             match parsed.as_ref().map(|record| self.view.continuity.check(record, stored.topic, stored.sequence)) {
                 // The gap resets the check, so the second pass accepts the record.
-                Ok(RecordOrder::AfterGap) => self.on_gap().await,
+                Ok(RecordOrder::AfterGap) => self.on_gap(GapKind::Interior).await,
                 order => break matches!(order, Ok(RecordOrder::Repeat)),
             }
         };
         if self.view.first == 0 {
-            (self.view.first, self.view.origin) = (stored.sequence, self.context.origin.get());
-            self.send_timeline();
-            self.restart_catalog();
-            self.cores.skip_to(first_arrival(self.view.base + stored.sequence));
+            self.begin_refill(stored.sequence);
         }
         (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
         self.context.catalog().on_record(stored, is_repeat);
@@ -45,7 +44,6 @@ impl ClusterNode {
         self.context.metrics.cluster_lag_records.set(stored.pending);
         if stored.payload.trim_ascii_end() == RESTORED {
             self.view.origin.1 = self.view.origin.1.max(stored.sequence);
-            self.context.catalog().revoke_tags(u64::MAX);
             return self.view.issuers.revoke(u64::MAX);
         }
         let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };
@@ -63,14 +61,15 @@ impl ClusterNode {
         }
     }
 
-    /// Begins the catalog at the feed's first record, and has the earlier ones added in the background.
-    fn restart_catalog(&mut self) {
-        let (numbering, first) = (StreamNumbering(self.view.base), self.view.first);
-        let mut catalog = self.context.catalog();
-        catalog.restart(numbering, first);
-        if !catalog.is_complete() {
-            self.view.backfill.spawn(backfill::run(Arc::clone(&self.context), numbering, first));
+    /// Prepares the catalog and the cores for the records from the sequence number `first` on.
+    fn begin_refill(&mut self, first: u64) {
+        if self.view.follows_gap {
+            self.context.catalog().on_gap(first);
         }
+        self.context.link.disordered.store(self.context.catalog().disordered(), Ordering::Release);
+        (self.view.first, self.view.origin) = (first, self.context.origin.get());
+        self.send_timeline();
+        self.cores.skip_to(first_arrival(self.view.base + first));
     }
 
     fn apply_lines(&mut self, record: &ParsedRecord<'_>, stored: &StoredRecord) {
@@ -104,8 +103,7 @@ impl ClusterNode {
         view.issuers.on_note(from, &note, (view.sequence, view.time_ms));
         match note {
             ClusterNote::Join { id, tag, lost_until_ms } => {
-                if let Some(until_ms) = lost_until_ms {
-                    self.context.catalog().revoke_tags(until_ms);
+                if lost_until_ms.is_some() {
                     self.lost_until_ms.take_if(|_| from == local && tag == Some(self.tag));
                 }
                 view.members.on_beat(from, &id, 0);

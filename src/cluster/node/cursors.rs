@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::ClusterNode;
+use crate::cluster::feed::GapKind;
 use crate::cluster::issuers;
 use crate::cluster::record::first_arrival;
 use crate::relay::cursor::{CursorTags, CursorTimeline};
@@ -45,6 +46,6 @@ impl ClusterNode {
     pub(super) async fn on_rewind(&mut self) {
         self.lost_until_ms = self.lost_until_ms.max(Some(self.view.time_ms));
         self.tag = issuers::new_tag(self.tag);
-        self.on_gap().await;
+        self.on_gap(GapKind::Restart).await;
     }
 }

@@ -55,8 +55,12 @@ impl RefillProgress {
             self.advanced = Instant::now();
             if records_left > 0 && self.logged.elapsed() >= PROGRESS_INTERVAL {
                 self.logged = Instant::now();
-                let records_read = (view.sequence + 1).saturating_sub(view.first);
-                tracing::info!(records_read, records_left, "refilling the replay buffers from NATS; not ready yet");
+                if view.first == 0 {
+                    tracing::info!(records_left, "indexing the NATS stream; not ready yet");
+                } else {
+                    let records_read = (view.sequence + 1).saturating_sub(view.first);
+                    tracing::info!(records_read, records_left, "refilling the replay buffers from NATS; not ready yet");
+                }
             }
         }
         self.sequence > 0 && self.advanced.elapsed() < READY_LAG_MAX

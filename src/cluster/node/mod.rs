@@ -1,11 +1,12 @@
 //! The cluster thread's event loop. It turns the cores' requests into records and acts when they have come back.
-//! `apply` handles the records that it reads, and `health` reports how far behind it is.
+//! `index` and `apply` handle the records that it reads, and `health` reports how far behind it is.
 
 mod apply;
 mod claiming;
 mod cursors;
 mod dispatch;
 mod health;
+mod index;
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::ControlFlow;
@@ -14,7 +15,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::ClusterContext;
@@ -22,7 +22,7 @@ use super::archive::{self, PageJob};
 use super::claims::{ClaimHolder, ClaimTable};
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::continuity::ContinuityCheck;
-use super::feed::{self, FeedEvent};
+use super::feed::{self, FeedEvent, GapKind};
 use super::issuers::{self, IssuerTable};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
@@ -71,13 +71,13 @@ enum ClaimQuery {
     Roster(CoreId, RosterQuery),
 }
 
-/// What this relay has learned from the stream. A gap discards it.
+/// What this relay has learned from the stream. A gap discards most of it.
 #[derive(Default)]
 struct StreamView {
-    /// The sequence numbers of the first and the last record applied, or 0.
+    /// The sequence numbers of the first record applied, and of the last one applied or indexed, or 0.
     first: u64,
     sequence: u64,
-    /// When NATS stored the last record applied, in Unix milliseconds.
+    /// When NATS stored that last record, in Unix milliseconds.
     time_ms: u64,
     /// The value of [`feed::StreamOrigin::get`] at the first record.
     origin: (u64, u64),
@@ -86,8 +86,7 @@ struct StreamView {
     members: MemberTable,
     issuers: IssuerTable,
     continuity: ContinuityCheck,
-    /// Dropping this cancels the backfill of the catalog.
-    backfill: JoinSet<()>,
+    follows_gap: bool,
     /// The arrival number up to which the cores have been told to drop events.
     expired: u64,
     claims: ClaimTable,
@@ -123,6 +122,8 @@ pub(super) struct ClusterNode {
     /// Ticks since the last heartbeat came back. `None` while one is in flight.
     idle_ticks: Option<u32>,
     round_trip: Duration,
+    /// False while a starting relay indexes. It could send no heartbeats after its `Join`, and would seem to have failed.
+    may_write: bool,
     is_announcing: bool,
     is_leaving: bool,
     /// Set by a record in a newer format. Skipping it could lose events silently.
@@ -171,7 +172,9 @@ impl ClusterNode {
                 match event {
                     _ if node.is_halted => {}
                     FeedEvent::Record(record, _charge) => node.apply(&record).await,
-                    FeedEvent::Gap => node.on_gap().await,
+                    FeedEvent::OldRecord(record, _charge) => node.index(&record),
+                    FeedEvent::MayJoin => node.may_write = true,
+                    FeedEvent::Gap(kind) => node.on_gap(kind).await,
                     FeedEvent::Rewind => node.on_rewind().await,
                 }
             }
@@ -198,6 +201,7 @@ impl ClusterNode {
             queries: VecDeque::new(),
             idle_ticks: Some(0),
             round_trip: Duration::ZERO,
+            may_write: false,
             is_announcing: false,
             is_leaving: false,
             is_halted: false,
@@ -309,7 +313,9 @@ impl ClusterNode {
             }
             None => {}
         }
-        self.writer.flush(&self.view.continuity);
+        if self.may_write {
+            self.writer.flush(&self.view.continuity);
+        }
         self.cores.flush();
         ControlFlow::Continue(())
     }
@@ -377,7 +383,7 @@ impl ClusterNode {
             );
         }
         let floor = self.context.catalog().floor();
-        if std::mem::replace(&mut self.view.expired, floor) < floor {
+        if self.view.first > 0 && std::mem::replace(&mut self.view.expired, floor) < floor {
             self.cores.broadcast(|| FeedItem::Expire(floor));
         }
         self.commands.expire();
@@ -404,7 +410,7 @@ impl ClusterNode {
 
     /// Starts over like a new relay. The sessions that lost events are unknown, so every consumer must resume, and is
     /// then notified of its own gaps.
-    async fn on_gap(&mut self) {
+    async fn on_gap(&mut self, kind: GapKind) {
         tracing::error!(
             after_sequence = self.view.sequence,
             "unread records are missing from the NATS stream, so consumers must reconnect; raise \
@@ -418,7 +424,12 @@ impl ClusterNode {
         self.cores.drain().await;
         self.cores.broadcast(|| FeedItem::Clear);
         self.cores.drain().await;
-        self.view = StreamView { base: self.view.base + self.view.sequence, ..StreamView::default() };
+        let StreamView { base, sequence, issuers, .. } = std::mem::take(&mut self.view);
+        let empty = StreamView { follows_gap: true, ..StreamView::default() };
+        self.view = match kind {
+            GapKind::Interior => StreamView { base, sequence, issuers, ..empty },
+            GapKind::Restart => StreamView { base: base + sequence, ..empty },
+        };
         self.commands.on_gap();
         self.writer.resend_lost(u64::MAX);
         self.join();
