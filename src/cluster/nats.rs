@@ -329,7 +329,7 @@ impl NatsStream {
             messages: pulls.messages().await.map_err(text)?,
             is_empty: consumer.cached_info().num_pending == 0,
             delivered: 0,
-            consumer: (self.jetstream.clone(), self.config.name.clone(), consumer.cached_info().name.clone()),
+            consumer: Some((self.jetstream.clone(), self.config.name.clone(), consumer.cached_info().name.clone())),
         })
     }
 }
@@ -351,8 +351,8 @@ pub(super) struct StreamReader {
     messages: pull::Stream,
     is_empty: bool,
     delivered: u64,
-    /// The context, stream name and consumer name, for deleting it.
-    consumer: (jetstream::Context, String, String),
+    /// The context, stream name and consumer name, until its deletion begins.
+    consumer: Option<(jetstream::Context, String, String)>,
 }
 
 impl StreamReader {
@@ -379,18 +379,26 @@ impl StreamReader {
             payload: message.payload.clone(),
         })
     }
+
+    /// Deletes the consumer and waits for that, so that the next reader does not exceed the account's `max_consumers`.
+    pub(super) async fn close(mut self) {
+        if let Some(consumer) = self.consumer.take() {
+            delete_consumer(consumer).await;
+        }
+    }
 }
 
 impl Drop for StreamReader {
     fn drop(&mut self) {
-        let (jetstream, stream, name) = self.consumer.clone();
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            // If this fails, NATS deletes the consumer when it has been inactive.
-            runtime.spawn(async move {
-                drop(timeout(REQUEST_TIMEOUT, jetstream.delete_consumer_from_stream(name, stream)).await)
-            });
+        if let (Some(consumer), Ok(runtime)) = (self.consumer.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(delete_consumer(consumer));
         }
     }
+}
+
+/// Tries to delete a consumer. If this fails, NATS deletes the consumer when it has been inactive.
+async fn delete_consumer((jetstream, stream, name): (jetstream::Context, String, String)) {
+    drop(timeout(REQUEST_TIMEOUT, jetstream.delete_consumer_from_stream(name, stream)).await);
 }
 
 async fn connect(

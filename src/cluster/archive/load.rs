@@ -275,6 +275,7 @@ impl<'a> ChunkLoader<'a> {
             }
             tokio::task::consume_budget().await;
         }
+        reader.close().await;
         // No record links to a session's newest, but the catalog remembers it.
         if let Some(newest) = newest.filter(|newest| is_done && next <= end.min(numbering.sequence_of(*newest))) {
             self.missing.push((numbering.sequence_of(newest), newest));
