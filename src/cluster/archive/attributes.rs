@@ -1,14 +1,17 @@
-//! A summary of the types, agents and times of a session's events, which often decides a filter without loading them.
+//! A summary of the types, agents, levels and times of some events, which often decides a filter without loading them.
 
 use std::ops::RangeInclusive;
 
 use crate::base::footprint;
-use crate::relay::event::Event;
+use crate::relay::event::{Capture, Event, Severity};
 use crate::relay::filter::Filter;
 use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
 
 /// With more agents than this, a filter on `agent` must read the session.
 const AGENTS_MAX: usize = 4;
+const SEVERITIES: usize = Severity::Critical as usize + 1;
+/// The latest time of a severity that no event has.
+const NEVER: i64 = i64::MIN;
 
 #[derive(Debug)]
 pub(super) struct AttributeSummary {
@@ -16,12 +19,15 @@ pub(super) struct AttributeSummary {
     kinds: [u8; 32],
     agents: Vec<Box<str>>,
     earliest_ms: i64,
-    latest_ms: i64,
+    /// By `Severity as usize`.
+    latest_ms: [i64; SEVERITIES],
+    /// The capture levels, as bits `Capture as u8`.
+    captures: u8,
 }
 
 impl Default for AttributeSummary {
     fn default() -> Self {
-        Self { kinds: [0; 32], agents: Vec::new(), earliest_ms: i64::MAX, latest_ms: i64::MIN }
+        Self { kinds: [0; 32], agents: Vec::new(), earliest_ms: i64::MAX, latest_ms: [NEVER; SEVERITIES], captures: 0 }
     }
 }
 
@@ -34,20 +40,32 @@ fn first_segment(kind: &str) -> &str {
     kind.split_once('.').map_or(kind, |(first, _)| first)
 }
 
+/// Returns which events of several groups match, given the result for each group.
+fn union(mut groups: impl Iterator<Item = GroupMatch>) -> GroupMatch {
+    match groups.next().unwrap_or(GroupMatch::None) {
+        first if first != GroupMatch::Unknown && groups.all(|other| other == first) => first,
+        _ => GroupMatch::Unknown,
+    }
+}
+
 impl AttributeSummary {
     pub(super) fn add(&mut self, event: &Event<'_>) {
         for (byte, mask) in [event.kind(), first_segment(event.kind())].into_iter().flat_map(bits) {
             self.kinds[byte] |= mask;
         }
         self.add_agent(event.agent());
-        self.add_time(event.time_ms());
+        let (time_ms, severity) = (event.time_ms(), event.severity() as usize);
+        self.earliest_ms = self.earliest_ms.min(time_ms);
+        self.latest_ms[severity] = self.latest_ms[severity].max(time_ms);
+        self.captures |= 1 << event.capture() as u8;
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
         self.kinds.iter_mut().zip(other.kinds).for_each(|(own, other)| *own |= other);
         other.agents.iter().for_each(|agent| self.add_agent(agent));
-        self.add_time(other.earliest_ms);
-        self.add_time(other.latest_ms);
+        self.earliest_ms = self.earliest_ms.min(other.earliest_ms);
+        self.latest_ms.iter_mut().zip(other.latest_ms).for_each(|(own, other)| *own = other.max(*own));
+        self.captures |= other.captures;
     }
 
     fn add_agent(&mut self, agent: &str) {
@@ -56,22 +74,31 @@ impl AttributeSummary {
         }
     }
 
-    fn add_time(&mut self, time_ms: i64) {
-        self.earliest_ms = self.earliest_ms.min(time_ms);
-        self.latest_ms = self.latest_ms.max(time_ms);
-    }
-
-    pub(super) fn matches(&self, session: &str, filter: &Filter, times: &RangeInclusive<i64>) -> GroupMatch {
-        if self.latest_ms < *times.start() || self.earliest_ms > *times.end() || !self.may_have_type(filter) {
+    /// Returns which of the events match. `session` is their session, if they all have the same.
+    pub(super) fn matches(&self, session: Option<&str>, filter: &Filter, times: &RangeInclusive<i64>) -> GroupMatch {
+        if self.earliest_ms > *times.end() || !self.may_have_type(filter) {
             return GroupMatch::None;
         }
-        let known = |agent| KnownAttributes { session: Some(session), agent, ..KnownAttributes::default() };
+        let severities = (0..).zip(self.latest_ms).filter(|(_, latest_ms)| *latest_ms != NEVER);
+        union(severities.map(|(severity, latest_ms)| {
+            if latest_ms < *times.start() {
+                return GroupMatch::None;
+            }
+            let is_within = times.contains(&self.earliest_ms) && times.contains(&latest_ms);
+            let by_time = if is_within { GroupMatch::All } else { GroupMatch::Unknown };
+            self.matches_severity(session, severity, filter).min(by_time)
+        }))
+    }
+
+    /// Returns which of the events with one severity match, whatever their times.
+    fn matches_severity(&self, session: Option<&str>, severity: u8, filter: &Filter) -> GroupMatch {
+        let captures = (0..=Capture::Full as u8).filter(|capture| self.captures >> capture & 1 == 1);
         let others = (self.agents.len() > AGENTS_MAX).then_some(None);
-        let agents = self.agents.iter().map(|agent| Some(&**agent)).chain(others);
-        let by_agent = agents.map(|agent| filter.matches_group(known(agent)));
-        let by_agent = by_agent.reduce(|one, other| if one == other { one } else { GroupMatch::Unknown });
-        let is_within = times.contains(&self.earliest_ms) && times.contains(&self.latest_ms);
-        by_agent.unwrap_or(GroupMatch::Unknown).min(if is_within { GroupMatch::All } else { GroupMatch::Unknown })
+        let groups = captures.flat_map(|capture| {
+            let agents = self.agents.iter().map(|agent| Some(&**agent)).chain(others);
+            agents.map(move |agent| KnownAttributes { session, kind: None, agent, levels: Some((severity, capture)) })
+        });
+        union(groups.map(|known| filter.matches_group(known)))
     }
 
     fn may_have_type(&self, filter: &Filter) -> bool {

@@ -171,9 +171,9 @@ impl StreamCatalog {
         Some(result)
     }
 
-    /// Frees memory. A quarter of the limit is reserved for the first and latest events of the newest sessions.
+    /// Frees memory. A fifth of the limit is reserved for the first and latest events of the newest sessions.
     fn trim(&mut self) {
-        while self.entry_bytes > self.bytes_max / 4 * 3
+        while self.entry_bytes > self.bytes_max / 5 * 4
             && let Some(oldest) = self.by_rank.values().next().copied().and_then(|slot| self.remove(slot))
         {
             let had_unlisted = self.has_unlisted();

@@ -347,7 +347,7 @@ impl CatalogSession {
 
     /// Returns which of the session's events match.
     pub(super) fn matches(&self, filter: &Filter, times: &RangeInclusive<i64>) -> GroupMatch {
-        if self.is_whole { self.attributes.matches(&self.name, filter, times) } else { GroupMatch::Unknown }
+        if self.is_whole { self.attributes.matches(Some(&self.name), filter, times) } else { GroupMatch::Unknown }
     }
 
     /// Returns the bytes of the entry without its first and latest event, and the bytes of those two.
