@@ -58,30 +58,49 @@ impl LatestEvents {
 
     /// Returns the `count` sessions whose last matching events are the latest, the latest last.
     fn latest_sessions(&self, history: &mut HistoryClient<'_>) -> Result<Vec<String>, LinkError> {
-        let sample_size = self.count.saturating_mul(2);
-        let sample = latest_first(history.sessions(sample_size, None)?);
-        if sample.len() < sample_size || self.count == 0 {
-            return Ok(sample.into_iter().take(self.count).rev().map(|end| end.session).collect());
+        let mut wanted = self.count.saturating_mul(2);
+        let mut best = latest_first(history.sessions(wanted, None)?);
+        let mut may_have_more = self.count > 0 && best.len() >= wanted;
+        // The list is ordered by activity, not by `time`. Each round asks only for the sessions that would displace one
+        // of the best so far, because a relay may have to load every session that it lists.
+        while may_have_more {
+            best.truncate(self.count);
+            // The growth ends the search even if new events keep coming, or if the relay ignores `since`.
+            wanted = wanted.saturating_add(wanted / 2);
+            let since_ms = best.last().and_then(|last| last.time_ms).map(|time| time + 1);
+            let candidates = history.sessions(wanted, since_ms)?;
+            may_have_more = candidates.len() >= wanted;
+            best = merge_later(history, best, candidates)?;
         }
-        // The list is ordered by activity, not by `time`, so the sample only shows how far back to search.
-        let since_ms = sample[self.count - 1].time_ms;
-        let candidates = history.sessions(usize::MAX, since_ms)?;
-        let sampled: HashMap<_, _> = sample.iter().map(|end| (&end.session, end.time_ms)).collect();
-        let mut sessions = Vec::new();
-        for LastMatch { session, .. } in latest_first(candidates) {
-            // If a session's clock was set back, `since` has hidden its last event.
-            let last_time = match sampled.get(&session) {
-                Some(time) => *time,
-                None => history.events(&session, 1)?.first().and_then(|text| EventAttributes::read(text).time_ms()),
-            };
-            sessions.extend((last_time >= since_ms).then_some(session));
-            if sessions.len() == self.count {
-                break;
-            }
-        }
-        sessions.reverse();
-        Ok(sessions)
+        Ok(best.into_iter().take(self.count).rev().map(|end| end.session).collect())
     }
+}
+
+/// Adds the candidates that may displace one of `best`. Both `best` and the result have the latest first.
+fn merge_later(
+    history: &mut HistoryClient<'_>,
+    mut best: Vec<LastMatch>,
+    candidates: Vec<LastMatch>,
+) -> Result<Vec<LastMatch>, LinkError> {
+    let cutoff = best.last().and_then(|last| last.time_ms);
+    let mut known: HashMap<_, _> = best.iter().map(|end| (end.session.clone(), end.time_ms)).collect();
+    let (mut later, mut confirmed) = (Vec::new(), 0);
+    for mut candidate in latest_first(candidates) {
+        let listed = candidate.time_ms;
+        if listed <= cutoff || confirmed == best.len() {
+            break;
+        }
+        if known.remove(&candidate.session) != Some(listed) {
+            // If a session's clock was set back, `since` has hidden its last event.
+            let last = history.events(&candidate.session, 1)?;
+            candidate.time_ms = last.first().and_then(|text| EventAttributes::read(text).time_ms());
+        }
+        confirmed += usize::from(candidate.time_ms >= listed);
+        later.push(candidate);
+    }
+    best.retain(|end| known.contains_key(&end.session));
+    best.append(&mut later);
+    Ok(latest_first(best))
 }
 
 fn latest_first(mut ends: Vec<LastMatch>) -> Vec<LastMatch> {
