@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::cache::ChunkCache;
 use super::catalog::StreamCatalog;
 use super::chunk::{ChunkKind, ChunkRequest};
+use super::search::FilterSearch;
 use super::session::CatalogSession;
 use crate::relay::filter::partial::GroupMatch;
 use crate::relay::mail::history::HistoryTarget;
@@ -19,11 +20,14 @@ const SUBJECT_COST_BYTES: u64 = 128 << 10;
 const PASS_BYTES_MAX: u64 = 64 << 20;
 /// How far ahead of a walk a batch looks.
 const SESSIONS_MAX: usize = 4096;
+/// A batch covers a page of a list, but at least this many sessions.
+const LISTED_SESSIONS_MIN: usize = 16;
 
 /// Returns a request for the session that `single` needs and those that the read needs next, if that is cheaper.
 pub(super) fn plan(
     catalog: &StreamCatalog,
     cache: &ChunkCache,
+    search: Option<&FilterSearch>,
     page: &PageRequest,
     single: &ChunkRequest,
 ) -> Option<ChunkRequest> {
@@ -32,7 +36,7 @@ pub(super) fn plan(
     let is_loaded = |session: &CatalogSession| {
         cache.part(&(ChunkKind::Part(Arc::clone(session.name())), 0), session.last_arrival()).is_some()
     };
-    let later = upcoming(catalog, page, first)?.into_iter().filter(|session| session.name() != name);
+    let later = upcoming(catalog, search, page, first)?.into_iter().filter(|session| session.name() != name);
     let later = later.filter(|session| catalog.indexed(session.name()).is_some() && !is_loaded(session));
     let later = later.filter_map(|session| Some((session, session.undivided_bytes()?)));
     let (mut names, mut best) = (Vec::new(), None);
@@ -58,6 +62,7 @@ pub(super) fn plan(
 /// Returns the sessions whose events a walk or a list will read next.
 fn upcoming<'a>(
     catalog: &'a StreamCatalog,
+    search: Option<&FilterSearch>,
     PageRequest { filter, progress, .. }: &PageRequest,
     current: &CatalogSession,
 ) -> Option<Vec<&'a CatalogSession>> {
@@ -74,7 +79,11 @@ fn upcoming<'a>(
                     || session.is_trimmed(catalog.floor())
                     || session.ends().iter().any(Vec::is_empty)
             };
-            Some(queued.filter(lacks_summary).collect())
+            let may_match = |session: &&CatalogSession| {
+                search.is_none_or(|search| !search.excludes(catalog, session, &query.times, progress.until))
+            };
+            let ahead = queued.take(SESSIONS_MAX).filter(may_match).take(query.limit.max(LISTED_SESSIONS_MIN));
+            Some(ahead.filter(lacks_summary).collect())
         }
         ReplayPhase::Positions { .. } | ReplayPhase::Arrivals(_) => None,
     }

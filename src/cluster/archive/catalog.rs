@@ -243,7 +243,11 @@ impl StreamCatalog {
 
     /// Returns about how many bytes the records between two arrival numbers have.
     pub(super) fn estimate_bytes(&self, after: u64, until: u64) -> u64 {
-        index_of(until.saturating_sub(after)) * (self.record_bytes / self.records.max(1))
+        index_of(until.saturating_sub(after)) * self.mean_record_bytes()
+    }
+
+    pub(super) fn mean_record_bytes(&self) -> u64 {
+        self.record_bytes / self.records.max(1)
     }
 
     /// Returns the sessions in a range of ranks, with their slots.

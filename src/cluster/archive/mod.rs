@@ -2,9 +2,10 @@
 //!
 //! NATS can find records only by sequence number and by session. The relay therefore keeps a `catalog` of the stream's
 //! sessions, which the feed fills before the relay is ready. Events are loaded in chunks (`load`), which all readers
-//! share for a while (`cache`). `store` answers from both, or names the chunk that it needs.
+//! share for a while (`cache`). `store` answers from both, or names the chunk that it needs. `search` spares a
+//! list from loading the sessions that have no match.
 //!
-//! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache and the chunk that is being loaded.
+//! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache with the searches, and the chunk being loaded.
 
 mod attributes;
 mod batch;
@@ -12,6 +13,7 @@ mod cache;
 pub(super) mod catalog;
 mod chunk;
 mod load;
+mod search;
 mod session;
 mod store;
 
@@ -27,12 +29,14 @@ use crate::engine::service::CoreId;
 use crate::relay::cursor::GapReason;
 use crate::relay::event::Parser;
 use crate::relay::mail::cluster::{ClusterMail, StreamRead};
+use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::{Page, PageItem, PageRequest};
-use crate::relay::mail::progress::PageSource;
+use crate::relay::mail::progress::{PageSource, ReplayPhase};
 use crate::relay::replay::{ReadOutcome, read_archive};
 use cache::{CACHE_TIME, ChunkCache, PIN_TIME};
 use chunk::ChunkRequest;
+use search::{MISSES_PER_SLICE, SearchTable};
 use store::{StreamNeed, StreamStore};
 
 /// The chunks that are loaded for one page. The client must then ask again, so a read ends soon after it has left.
@@ -47,6 +51,7 @@ struct StreamArchive {
     context: Arc<ClusterContext>,
     parser: Parser,
     cache: ChunkCache,
+    searches: SearchTable,
     jobs: UnboundedReceiver<PageJob>,
     /// The jobs that need a chunk to be loaded.
     waiting: VecDeque<PageJob>,
@@ -55,8 +60,10 @@ struct StreamArchive {
 /// Answers `jobs` until the channel closes. Each connection has at most one job at a time.
 pub(super) async fn serve(context: Arc<ClusterContext>, jobs: UnboundedReceiver<PageJob>) {
     let parser = Parser::lenient(context.shared.fingerprinter.clone());
-    let cache = ChunkCache::new(context.catalog().bytes_max());
-    let mut archive = StreamArchive { context, parser, cache, jobs, waiting: VecDeque::new() };
+    let bytes_max = context.catalog().bytes_max();
+    let search_bytes = bytes_max / 16;
+    let (cache, searches) = (ChunkCache::new(bytes_max - search_bytes), SearchTable::new(search_bytes));
+    let mut archive = StreamArchive { context, parser, cache, searches, jobs, waiting: VecDeque::new() };
     loop {
         if archive.cache.make_room(false)
             && let Some(job) = archive.waiting.pop_front()
@@ -103,7 +110,10 @@ impl StreamArchive {
             if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.make_room(true)) {
                 break;
             }
-            let batch = batch::plan(&self.context.catalog(), &self.cache, &job.1.request, &request);
+            if self.extend_search(&mut job.1.request).await {
+                break;
+            }
+            let batch = self.plan_batch(&job.1.request, &request);
             if let Err(error) = self.load(&request, batch.as_ref()).await {
                 return Err((job, error));
             }
@@ -112,18 +122,48 @@ impl StreamArchive {
         Ok(())
     }
 
-    /// Loads chunks into the cache, and meanwhile answers the jobs that need none.
+    /// Searches one more slice of the stream if a list keeps loading sessions in vain. Returns whether it did.
+    async fn extend_search(&mut self, PageRequest { filter, progress, .. }: &mut PageRequest) -> bool {
+        let ReplayPhase::History(query) = &mut progress.phase else { return false };
+        let HistoryTarget::Sessions(listing) = &mut query.target else { return false };
+        if listing.misses < MISSES_PER_SLICE {
+            return false;
+        }
+        listing.misses = 0;
+        let context = Arc::clone(&self.context);
+        let mut search = self.searches.take(&context.catalog(), filter);
+        let slice = search.next_slice(&context.catalog(), progress.until);
+        // After an error, the list goes on with loads, which retry and report their errors.
+        let has_grown = match slice {
+            Some(slice) => self.accept_during(search.read(&context, slice)).await.is_ok(),
+            None => false,
+        };
+        self.searches.put_back(search);
+        has_grown
+    }
+
+    fn plan_batch(&self, page: &PageRequest, single: &ChunkRequest) -> Option<ChunkRequest> {
+        let catalog = self.context.catalog();
+        batch::plan(&catalog, &self.cache, self.searches.get(&catalog, &page.filter), page, single)
+    }
+
+    /// Loads chunks into the cache.
     async fn load(&mut self, request: &ChunkRequest, batch: Option<&ChunkRequest>) -> Result<(), String> {
         let context = Arc::clone(&self.context);
-        let mut loading = std::pin::pin!(load::load(&context, request, batch));
-        let chunks = loop {
+        let chunks = self.accept_during(load::load(&context, request, batch)).await?;
+        chunks.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
+        Ok(())
+    }
+
+    /// Waits for a read from NATS, and meanwhile answers the jobs that need none.
+    async fn accept_during<T>(&mut self, reading: impl Future<Output = T>) -> T {
+        let mut reading = std::pin::pin!(reading);
+        loop {
             tokio::select! {
-                chunks = &mut loading => break chunks,
+                result = &mut reading => return result,
                 Some(job) = self.jobs.recv() => self.accept(job),
             }
-        };
-        chunks?.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
-        Ok(())
+        }
     }
 
     fn accept(&mut self, job: PageJob) {
@@ -136,7 +176,8 @@ impl StreamArchive {
         let (context, reader, cached) = (&self.context, read.reader, read.cached);
         let catalog = context.catalog();
         self.cache.follow(&catalog);
-        let store = StreamStore::new(&catalog, &self.cache, &read);
+        let search = self.searches.get(&catalog, &read.request.filter);
+        let store = StreamStore::new(&catalog, &self.cache, search, &read);
         let outcome = if catalog.numbering().is_outdated(read.request.progress.until) {
             ReadOutcome::Reconnect(read.request.requester)
         } else if store.rejects_cursor() {

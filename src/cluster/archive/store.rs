@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::cache::{CachedChunk, ChunkCache};
 use super::catalog::StreamCatalog;
 use super::chunk::{ChunkKind, ChunkRequest, StreamChunk};
+use super::search::FilterSearch;
 use super::session::{CatalogSession, SessionPart, preceding};
 use crate::relay::buffer::{Key, Marks, Stored};
 use crate::relay::cursor::UncheckedTag;
@@ -21,8 +22,10 @@ use crate::relay::replay::store::{
 
 /// If a cursor's filter names at most this many sessions, only their subjects are read.
 const SUBJECTS_MAX: usize = 32;
-/// The catalog entries that a search examines for one page.
+/// The catalog entries that a walk examines for one page.
 const SEARCHED_SESSIONS_MAX: usize = 2048;
+/// The catalog entries that a list queues at once. It would miss any other that is written while it waits for NATS.
+const QUEUED_SESSIONS_MAX: usize = 8192;
 /// The parts of a session that the catalog cannot divide.
 const UNDIVIDED: &[SessionPart] = &[SessionPart { after: 0, position: None, events: 0, unverified: None }];
 
@@ -35,6 +38,7 @@ pub(super) enum StreamNeed {
 pub(super) struct StreamStore<'a> {
     catalog: &'a StreamCatalog,
     cache: &'a ChunkCache,
+    search: Option<&'a FilterSearch>,
     /// The request's last arrival number.
     until: u64,
     unchecked: Option<UncheckedTag>,
@@ -47,11 +51,17 @@ pub(super) struct StreamStore<'a> {
 }
 
 impl<'a> StreamStore<'a> {
-    pub(super) fn new(catalog: &'a StreamCatalog, cache: &'a ChunkCache, read: &StreamRead) -> Self {
+    pub(super) fn new(
+        catalog: &'a StreamCatalog,
+        cache: &'a ChunkCache,
+        search: Option<&'a FilterSearch>,
+        read: &StreamRead,
+    ) -> Self {
         let progress = &read.request.progress;
         Self {
             catalog,
             cache,
+            search,
             until: progress.until.min(catalog.until()),
             unchecked: progress.joint.as_ref().and_then(|range| range.unchecked),
             requested: progress.requested_session().cloned(),
@@ -374,13 +384,13 @@ impl EventStore for StreamStore<'_> {
         Ok(WalkStep::End)
     }
 
-    fn newest(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
+    fn newest(&self, before: u64, _: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
         self.prepare_search(selection)?;
         let retained =
             self.catalog.ranked(..before).rev().take_while(|(_, session)| session.rank() > self.catalog.floor());
         let mut batch = SessionBatch::default();
         for (examined, (_, session)) in retained.enumerate() {
-            if batch.sessions.len() == count || examined == SEARCHED_SESSIONS_MAX {
+            if examined == QUEUED_SESSIONS_MAX {
                 batch.next = Some(session.rank() + 1);
                 break;
             }
@@ -390,6 +400,11 @@ impl EventStore for StreamStore<'_> {
     }
 
     fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
+        if let Some((search, session)) = self.search.zip(self.catalog.session(name))
+            && search.excludes(self.catalog, session, &selection.times, self.until)
+        {
+            return Ok(Some(MatchSummary::default()));
+        }
         let session = self
             .catalog
             .indexed(name)

@@ -67,6 +67,8 @@ pub struct SessionListing {
     pub queue: Vec<(u64, Arc<str>)>,
     /// The progress within the next session.
     pub summary: SessionSummary,
+    /// The consecutive sessions whose events were examined without a match.
+    pub(crate) misses: usize,
 }
 
 /// The matching events found so far in one session.

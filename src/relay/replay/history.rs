@@ -18,7 +18,7 @@ use crate::relay::mail::history::{
 };
 use crate::wire::json::ObjectWriter;
 
-/// The most sessions that a listing takes from the store at a time.
+/// The most sessions that a listing asks the store for at a time.
 const QUEUE_SESSIONS: usize = if cfg!(test) { 3 } else { 256 };
 /// The cost of looking up a session, in skipped events.
 const SESSION_COST: usize = 16;
@@ -106,7 +106,9 @@ impl HistoryReading<'_, '_> {
                 return Ok(false);
             }
             let summary = std::mem::take(&mut listing.summary);
+            listing.misses += usize::from(summary.after.is_some());
             if summary.count > 0 {
+                listing.misses = 0;
                 let mut entry = ObjectWriter::with_capacity(summary.first.len() + summary.latest.len() + 128);
                 entry.string("session", name);
                 entry.number("events", summary.count);

@@ -251,7 +251,7 @@ pub(crate) trait EventStore {
     /// yields each of them exactly once, even if it is written meanwhile.
     fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep>;
 
-    /// Returns up to `count` sessions that rank below `before` and may have a wanted event.
+    /// Returns the next sessions that rank below `before` and may have a wanted event. `count` of them are enough.
     fn newest(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch>;
 
     /// Summarizes exactly the events of a session that match the selection. Returns `None` if that needs a scan.
