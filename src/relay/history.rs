@@ -340,6 +340,9 @@ fn response(running: RunningRequest) -> Response {
     if parts.iter().any(|part| part.found.has_damage) {
         body.raw("damaged", b"true");
     }
+    if parts.iter().any(|part| part.found.is_incomplete) {
+        body.raw("incomplete", b"true");
+    }
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
     body.string("cursor", &timeline.cursor(arrivals()).text());
     // NATS has no index by type, so a cluster offers what it can replay from memory.

@@ -1,7 +1,7 @@
 //! The index of the stream's sessions, by name and by their last event. An expired session stays as a tombstone.
 //!
 //! Above its memory limit, the catalog drops the least recently written sessions. Their events can still be read by
-//! name and in order of arrival.
+//! name and in order of arrival, and a list that may lack one of them says so.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeBounds;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::chunk::StreamChunk;
 use super::session::CatalogSession;
+use super::unlisted::UnlistedSessions;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{first_arrival, index_of};
 use crate::relay::event::Event;
@@ -72,6 +73,7 @@ pub(in crate::cluster) struct StreamCatalog {
     unverified: BTreeSet<u32>,
     /// The sequence numbers of the records that a relay's retry has stored again.
     repeats: BTreeSet<u64>,
+    unlisted: UnlistedSessions,
     /// The sums of [`CatalogSession::bytes`], and their common limit.
     entry_bytes: usize,
     end_bytes: usize,
@@ -120,7 +122,7 @@ impl StreamCatalog {
         let (floor, part_bytes) = (self.floor, PART_BYTES_MAX.min(self.bytes_max / 8));
         let add = |session: &mut CatalogSession| session.add(event, arrival, floor, part_bytes);
         let Some(&slot) = self.by_name.get(name) else {
-            let mut session = CatalogSession::new(name.into(), event, arrival, !self.has_unlisted());
+            let mut session = CatalogSession::new(name.into(), event, arrival, !self.may_have_dropped(name));
             add(&mut session);
             self.insert(Box::new(session));
             return self.trim();
@@ -178,6 +180,7 @@ impl StreamCatalog {
         {
             let had_unlisted = self.has_unlisted();
             self.dropped = self.dropped.max(oldest.last_arrival());
+            self.unlisted.add(&oldest, self.floor, self.bytes_max / 32);
             if self.has_unlisted() && !had_unlisted {
                 tracing::warn!(
                     sessions = self.by_name.len(),
@@ -186,7 +189,7 @@ impl StreamCatalog {
                 );
             }
         }
-        while self.entry_bytes + self.end_bytes > self.bytes_max
+        while self.entry_bytes + self.end_bytes + self.unlisted.bytes() > self.bytes_max
             && let Some((&rank, &slot)) = self.by_rank.range(self.stripped..).next()
         {
             self.stripped = rank + 1;
@@ -269,6 +272,15 @@ impl StreamCatalog {
     /// Returns whether the stream still has sessions that the catalog has dropped.
     pub(super) fn has_unlisted(&self) -> bool {
         self.dropped > self.floor
+    }
+
+    /// Returns whether the stream may still have events of this session that the catalog has dropped.
+    pub(super) fn may_have_dropped(&self, name: &str) -> bool {
+        self.unlisted.may_include(name, self.floor)
+    }
+
+    pub(super) fn unlisted(&self) -> &UnlistedSessions {
+        &self.unlisted
     }
 
     pub(super) fn numbering(&self) -> StreamNumbering {

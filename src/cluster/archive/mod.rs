@@ -16,6 +16,7 @@ mod load;
 mod search;
 mod session;
 mod store;
+mod unlisted;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

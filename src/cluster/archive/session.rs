@@ -269,6 +269,10 @@ impl CatalogSession {
         &self.name
     }
 
+    pub(super) fn attributes(&self) -> &AttributeSummary {
+        &self.attributes
+    }
+
     pub(super) fn is_whole(&self) -> bool {
         self.is_whole
     }

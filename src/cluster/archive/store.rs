@@ -10,6 +10,7 @@ use super::search::FilterSearch;
 use super::session::{CatalogSession, SessionPart, preceding};
 use crate::relay::buffer::{Key, Marks, Stored};
 use crate::relay::cursor::UncheckedTag;
+use crate::relay::filter::Filter;
 use crate::relay::filter::partial::GroupMatch;
 use crate::relay::mail::cluster::StreamRead;
 use crate::relay::mail::page::CachedSession;
@@ -90,7 +91,7 @@ impl<'a> StreamStore<'a> {
     fn parts(&self, name: &str) -> &'a [SessionPart] {
         let (catalog, floor) = (self.catalog, self.catalog.floor());
         match catalog.session(name) {
-            None if !catalog.has_unlisted() => &[],
+            None if !catalog.may_have_dropped(name) => &[],
             Some(session) if session.last_arrival() <= floor => &[],
             _ => self.catalog.indexed(name).map_or(UNDIVIDED, |session| session.parts(floor)),
         }
@@ -366,6 +367,17 @@ impl EventStore for StreamStore<'_> {
 
     fn lists_all_sessions(&self) -> bool {
         !self.catalog.has_unlisted()
+    }
+
+    fn may_omit_sessions(&self, selection: &EventSelection<'_>) -> bool {
+        let (catalog, grants) = (self.catalog, selection.filter.grants());
+        // The result must not confirm a scoped token's guess at the names or attributes of other sessions.
+        let is_hidden = |name: &str| grants.is_some_and(|grants| !grants.reveals(name, None));
+        let filter = if grants.is_some() { &Filter::everything() } else { selection.filter };
+        let may_lack =
+            |name: &str| is_hidden(name) || (catalog.session(name).is_none() && catalog.may_have_dropped(name));
+        catalog.unlisted().may_match(filter, &selection.times, catalog.floor())
+            && selection.named(usize::MAX).is_none_or(|names| names.iter().any(|name| may_lack(name)))
     }
 
     fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {

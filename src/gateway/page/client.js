@@ -40,7 +40,7 @@
  * @typedef {Selection & Handlers} Subscription
  * @typedef {{readonly status: Status, readonly cursor: string, close: () => void}} SubscriptionHandle
  * @typedef {Selection & {limit?: number, before?: string | null, since?: string, until?: string, signal?: AbortSignal}} PageQuery
- * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true}} Page
+ * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true, incomplete?: true}} Page
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
  * @typedef {{session: string, agent: string, control?: {accepts?: unknown, ack_window_ms?: unknown}}} Claim
  * @typedef {{type: string, session: string, id?: string} & Record<string, unknown>} Command

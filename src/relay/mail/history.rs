@@ -43,6 +43,8 @@ pub struct HistoryItems {
     pub has_more: bool,
     /// Whether a damaged event was left out.
     pub has_damage: bool,
+    /// Whether the list ends although older sessions, which the store cannot list, may match.
+    pub(crate) is_incomplete: bool,
     /// Whether the owner has nothing left to do.
     pub is_finished: bool,
 }

@@ -120,7 +120,9 @@ impl HistoryReading<'_, '_> {
             }
             listing.queue.pop();
         }
-        Ok(listing.before.is_none())
+        let is_at_end = listing.before.is_none();
+        self.found.is_incomplete = is_at_end && self.store.may_omit_sessions(self.selection);
+        Ok(is_at_end)
     }
 
     /// Continues counting a session's matching events. Returns whether all have been examined.

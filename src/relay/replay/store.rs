@@ -247,6 +247,11 @@ pub(crate) trait EventStore {
         true
     }
 
+    /// Returns whether [`EventStore::newest`] may leave out a session that has a wanted event.
+    fn may_omit_sessions(&self, _selection: &EventSelection<'_>) -> bool {
+        false
+    }
+
     /// Continues a walk over the sessions that may have a wanted event, the least recently written first. The walk
     /// yields each of them exactly once, even if it is written meanwhile.
     fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep>;

@@ -29,26 +29,33 @@ pub(super) struct HistoryNotes {
 pub(super) struct LastMatch {
     pub(super) session: String,
     pub(super) time_ms: Option<i64>,
-    position: Option<EventPosition>,
+    pub(super) position: Option<EventPosition>,
 }
 
 pub(super) struct HistoryClient<'a> {
     subscription: &'a TailSubscription<'a>,
     notes: HistoryNotes,
+    is_incomplete: bool,
 }
 
 impl<'a> HistoryClient<'a> {
     pub(super) fn new(subscription: &'a TailSubscription<'a>) -> Self {
-        Self { subscription, notes: HistoryNotes::default() }
+        Self { subscription, notes: HistoryNotes::default(), is_incomplete: false }
     }
 
     pub(super) fn into_notes(self) -> HistoryNotes {
         self.notes
     }
 
+    /// Returns whether the last list said that the relay cannot list all matching sessions.
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
     /// Lists at least `count` sessions if there are that many, the most recently active first. Older relays ignore
     /// `since`.
     pub(super) fn sessions(&mut self, count: usize, since_ms: Option<i64>) -> Result<Vec<LastMatch>, LinkError> {
+        self.is_incomplete = false;
         let since = since_ms.and_then(rfc3339::format_ms);
         let since = since.map(|time| format!("&since={}", percent_encode(&time))).unwrap_or_default();
         self.read_pages(&since, count, count, |page| {
@@ -110,7 +117,9 @@ impl<'a> HistoryClient<'a> {
                 value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
             let word = |name| Some(page.member(name)?.string()?.into_owned());
             self.notes.cursor = self.notes.cursor.take().or_else(|| word("cursor"));
-            self.notes.is_damaged |= page.member("damaged").is_some_and(|value| value.text == "true");
+            let is_set = |name| page.member(name).is_some_and(|value| value.text == "true");
+            self.notes.is_damaged |= is_set("damaged");
+            self.is_incomplete |= is_set("incomplete");
             items.extend(items_of(page));
             match word("next") {
                 Some(next) if items.len() < count => target = format!("{first}&before={}", percent_encode(&next)),

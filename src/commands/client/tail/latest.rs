@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::history::{HistoryClient, HistoryNotes, LastMatch};
 use super::subscription::TailSubscription;
+use super::unlisted::replay_sessions;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
 
@@ -47,7 +48,7 @@ impl LatestEvents {
         let mut history = HistoryClient::new(subscription);
         let sessions = match subscription.sessions() {
             Some(named) => named.into_iter().collect::<BTreeSet<_>>().into_iter().collect(),
-            None => self.latest_sessions(&mut history)?,
+            None => self.latest_sessions(subscription, &mut history)?,
         };
         for session in sessions {
             let newest_first = history.events(&session, self.count)?;
@@ -57,10 +58,16 @@ impl LatestEvents {
     }
 
     /// Returns the `count` sessions whose last matching events are the latest, the latest last.
-    fn latest_sessions(&self, history: &mut HistoryClient<'_>) -> Result<Vec<String>, LinkError> {
+    fn latest_sessions(
+        &self,
+        subscription: &TailSubscription<'_>,
+        history: &mut HistoryClient<'_>,
+    ) -> Result<Vec<String>, LinkError> {
         let mut wanted = self.count.saturating_mul(2);
         let mut best = latest_first(history.sessions(wanted, None)?);
-        let mut may_have_more = self.count > 0 && best.len() >= wanted;
+        // With `since`, the relay may be able to rule out the sessions that it cannot list.
+        let enough = if history.is_incomplete() { self.count } else { wanted };
+        let mut may_have_more = self.count > 0 && best.len() >= enough;
         // The list is ordered by activity, not by `time`. Each round asks only for the sessions that would displace one
         // of the best so far, because a relay may have to load every session that it lists.
         while may_have_more {
@@ -71,6 +78,9 @@ impl LatestEvents {
             let candidates = history.sessions(wanted, since_ms)?;
             may_have_more = candidates.len() >= wanted;
             best = merge_later(history, best, candidates)?;
+        }
+        if history.is_incomplete() {
+            best = latest_first(replay_sessions(subscription)?);
         }
         Ok(best.into_iter().take(self.count).rev().map(|end| end.session).collect())
     }

@@ -13,6 +13,7 @@ mod latest;
 pub(super) mod positions;
 pub(super) mod recent;
 pub(super) mod subscription;
+mod unlisted;
 
 use std::error::Error;
 use std::io::Write;
