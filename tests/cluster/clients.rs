@@ -8,7 +8,7 @@ use crate::nats::{Nats, TOKEN, relay};
 use crate::support::{Relay, wait_until};
 
 pub fn client(relay: &Relay, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let mut command = Command::new(Relay::binary());
     command.env_clear().env("AEP_TOKEN", TOKEN).args(arguments).arg(format!("--url=http://{}", relay.address()));
     command
 }

@@ -13,7 +13,7 @@ use crate::support::{Options, Relay, Sse, Ws, command, event, require, wait_unti
 use crate::{after, events, is_ready, large_events, replay};
 
 /// Returns a server configuration with one account, which needs no login.
-fn account(jetstream: &str, limits: &str) -> String {
+pub(crate) fn account(jetstream: &str, limits: &str) -> String {
     format!(
         "accounts {{ A {{ jetstream: {jetstream}, limits {{ {limits} }}, users: [{{ user: u, password: p }}] }} }}\n\
          no_auth_user: u"

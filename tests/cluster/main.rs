@@ -12,12 +12,15 @@ mod failures;
 mod faults;
 mod groups;
 mod limits;
+#[cfg(feature = "client")]
+mod lists;
 mod losses;
 mod model;
 mod nats;
 mod nginx;
 mod operation;
 mod random;
+mod restarts;
 mod rewinds;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]

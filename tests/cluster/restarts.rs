@@ -1,0 +1,87 @@
+//! A relay starts on a stream that is larger than its buffers.
+
+use std::os::unix::net::UnixDatagram;
+
+use serde_json::json;
+
+use crate::limits::account;
+use crate::nats::{JETSTREAM, Link, Nats, Site, relay};
+use crate::support::{DEADLINE, Relay, wait_until};
+use crate::{admin, after, events, is_ready, large_events, losses, replay};
+
+const SMALL_BUFFERS: [(&str, &str); 3] = [("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")];
+
+/// Publishes the session `old`, and then 12 MB of another. Returns the events of `old`.
+fn fill(relay: &Relay) -> Vec<String> {
+    let old = events("old", 0..5);
+    relay.publish(&old);
+    large_events("filler", 0..200, 60_000).chunks(1).for_each(|event| relay.publish(event));
+    old
+}
+
+fn stream_state(nats: &Nats, member: &str) -> u64 {
+    nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"][member].as_u64().unwrap()
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_killed_relay_lists_and_resumes_with_three_consumers_once_it_is_ready() {
+    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\n{}", account("{ max_consumers: 3 }", "")));
+    let mut killed = nats.relay();
+    let old = fill(&killed);
+    killed.kill();
+    let link = Link::to(nats.address());
+    link.delay(20);
+    let restarted = relay(&link.url(), &SMALL_BUFFERS);
+    wait_until("the relay is ready", || is_ready(&restarted));
+    assert!(stream_state(&nats, "consumer_count") <= 2, "one consumer should be free for loads");
+    assert_eq!(replay(&restarted, &after(&["old"], 1)), old[2..]);
+    assert_eq!(restarted.get("/history").json()["sessions"][1]["events"], 5);
+    assert!(restarted.metric("events_in", "") < 100, "old events should only be indexed");
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_indexing_relay_passes_startup_probes_and_joins_only_afterwards() {
+    let nats = Nats::start();
+    let other = nats.relay();
+    fill(&other);
+    let path = nats.site.directory.join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(DEADLINE)).unwrap();
+    // The link passes at most 64 KiB in 200 ms, so indexing would take more than half a minute.
+    let link = Link::to(nats.address());
+    link.delay(200);
+    let starting = relay(&link.url(), &[&SMALL_BUFFERS[..], &[("NOTIFY_SOCKET", path.to_str().unwrap())]].concat());
+    wait_until("systemd is notified", || {
+        let mut message = [0; 512];
+        let length = systemd.recv(&mut message).unwrap();
+        String::from_utf8_lossy(&message[..length]).contains("READY=1")
+    });
+    wait_until("progress is logged", || starting.stderr().contains("indexing the NATS stream"));
+    assert_eq!(admin(&starting, "/livez").status, 200);
+    assert!(!is_ready(&starting));
+    assert_eq!(other.metric("cluster_members", ""), 1);
+    link.delay(0);
+    wait_until("the relay has joined", || is_ready(&starting) && other.metric("cluster_members", "") == 2);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_purged_session_leaves_the_others_listed() {
+    let nats = Nats::start();
+    let first = nats.relay();
+    // One record of `s` is missing among the records that are only indexed, and one among those of the refill.
+    first.publish(&events("s", 0..1));
+    let old = fill(&first);
+    first.publish(&events("s", 1..2));
+    first.publish(&events("new", 0..1));
+    drop(first);
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": losses::subject() }).to_string());
+    let restarted = relay(&nats.url(), &SMALL_BUFFERS);
+    wait_until("the relay is ready", || is_ready(&restarted));
+    let list = restarted.get("/history").json();
+    let names = list["sessions"].as_array().unwrap().iter().map(|entry| &entry["session"]);
+    assert_eq!(Vec::from_iter(names), ["new", "filler", "old"]);
+    assert_eq!(replay(&restarted, &after(&["old"], 1)), old[2..]);
+}
