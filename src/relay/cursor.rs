@@ -177,8 +177,8 @@ impl CursorTags {
     }
 }
 
-/// The tag and the highest entry of a cursor whose tag is not known to be valid, and which precedes the records that the
-/// cores have seen. Only the archive can tell whether it also precedes every retained record.
+/// The tag and the highest entry of a cursor whose tag is not known to be valid, and which precedes the records that
+/// the cores have seen. Only the archive can tell whether it also precedes every retained record.
 pub(crate) type UncheckedTag = (u16, u64);
 
 /// An earlier process whose events are in the stored history or in a snapshot.

@@ -122,7 +122,7 @@ pub(super) struct ClusterNode {
     /// Ticks since the last heartbeat came back. `None` while one is in flight.
     idle_ticks: Option<u32>,
     round_trip: Duration,
-    /// False while a starting relay indexes. It could send no heartbeats after its `Join`, and would seem to have failed.
+    /// False while a starting relay indexes. After a `Join`, its lack of heartbeats would look like a failure.
     may_write: bool,
     is_announcing: bool,
     is_leaving: bool,
