@@ -192,3 +192,24 @@ fn the_page_does_not_read_unlisted_sessions_that_its_replay_has_covered() {
     assert!((1..60).contains(&requests), "{requests} requests");
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
+    let relay = Relay::plain();
+    relay.publish(&numbered("s", 0..2));
+    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#extent", "Select a session");
+    assert_eq!(page.evaluate("document.querySelector('#extent').textContent.includes('index is full')"), false);
+
+    // This stands in for a cluster with a full index.
+    let source = "const realFetch = window.fetch;
+        window.fetch = async (url, options) => {
+            const response = await realFetch(url, options);
+            if (!String(url).includes('history')) return response;
+            return Response.json({ ...(await response.json()), incomplete: true });
+        }";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.visit(&format!("http://{}/?again", relay.address()));
+    page.wait_for("#extent", "index is full");
+}

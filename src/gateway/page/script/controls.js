@@ -42,7 +42,8 @@ function draw() {
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
   const hint = sessions.byName.size ? "Select a session to load its earlier events." : "";
   const damage = view?.isDamaged ? "Events that are damaged on the relay's disk are missing. " : "";
-  setText($("extent"), damage + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
+  const unlisted = !view && follower.isIncomplete ? "Older sessions may be missing, because the relay's index is full. " : "";
+  setText($("extent"), damage + unlisted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
   setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");
   $("now").hidden = !state.until;
   $("older").hidden = isCapped || !(eventList.hasMore || view?.canLoad);

@@ -61,6 +61,8 @@ class Follower {
   older;
   listedCount = 0;
   isListing = false;
+  /** Whether the relay has said that it cannot list all matching sessions. */
+  isIncomplete = false;
   /** Whether sessions are being listed to find older questions. */
   isSearching = false;
   /** Ends everything that belongs to the current filter and token. */
@@ -96,6 +98,7 @@ class Follower {
     this.isListed = this.isListing = this.isSearching = this.isCurrent = false;
     this.loader = this.older = undefined;
     this.listedCount = 0;
+    this.isIncomplete = false;
     this.overtaking = [];
     for (const client of [this.client, this.listClient, this.replayClient]) client.close();
   }
@@ -170,6 +173,7 @@ class Follower {
       const page = await this.client.sessions({ ...query, capture: "none", limit: Math.min(wanted, 1000), before });
       for (const { session, first, latest } of page.sessions)
         entries.push({ session, first: parseEvent("", first), latest: parseEvent("", latest) });
+      if (page.incomplete) this.isIncomplete = true;
       recent ??= page.recent_cursor;
       before = page.next;
     }
