@@ -36,8 +36,8 @@ pub(crate) struct ClientTag {
 }
 
 impl ClientTag {
-    /// The memory of a connected client's tag, with its entries in [`LapsedClaims`] and `ClaimCounts`.
-    pub(crate) const CONNECTED_BYTES: usize = 320;
+    /// The memory of a connected client's tag, with its entries in [`LapsedClaims`] and `SiblingTable`.
+    pub(crate) const CONNECTED_BYTES: usize = 384;
 
     /// Creates the tag of a connection opened at `since_ms`. `principal` is `None` for a client with full access.
     pub(crate) fn new(principal: Option<&str>, agent: &str, instance: &str, since_ms: u64) -> Self {

@@ -25,7 +25,7 @@ use crate::wire::json::ObjectWriter;
 use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
 use crate::relay::mail::spare::SpareBatches;
-use crate::relay::siblings::ClaimCounts;
+use crate::relay::siblings::SiblingTable;
 use budgets::Budgets;
 use owner_status::{CacheAligned, OwnerStatus};
 
@@ -86,7 +86,7 @@ pub struct Counts {
     /// Indexed by core.
     spare_batches: Box<[SpareBatches]>,
     pub(crate) lapsed_claims: LapsedClaims,
-    pub(crate) claims: ClaimCounts,
+    pub(crate) siblings: SiblingTable,
 }
 
 /// The error detail for a request that [`Shared::refuses_to_remember`] rejects.
@@ -131,7 +131,7 @@ impl Shared {
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
                 spare_batches: (0..cores).map(|_| SpareBatches::default()).collect(),
                 lapsed_claims: LapsedClaims::default(),
-                claims: ClaimCounts::default(),
+                siblings: SiblingTable::default(),
             }),
             limits,
         }

@@ -3,68 +3,111 @@
 //! Both open a new connection with the same identity, while an older one may be silent. A reconnected client waits for
 //! its claims, or publishes to the same sessions again. A *sibling* connection claims sessions of its own.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
 
 use crate::base::buckets::shrink;
 use crate::base::mutex::lock;
+use crate::limits::PROBE_TIME;
 use crate::relay::lapsed_claims::ClientTag;
 
-/// Counts the claims that each connected client has made by publishing, on all of its connections and on any relay.
+/// How long a new connection to another relay counts as open. That relay does not report its end.
+const ELSEWHERE_MS: u64 = 3 * PROBE_TIME.as_millis() as u64;
+
+/// The connections of each client that is connected to this relay, and the claims that they have made by publishing.
 #[derive(Debug, Default)]
-pub(crate) struct ClaimCounts(Mutex<HashMap<Box<str>, ClientCounts>>);
+pub(crate) struct SiblingTable(Mutex<HashMap<Box<str>, ClientConnections>>);
 
 #[derive(Debug, Default)]
-struct ClientCounts {
-    /// The open connections to this relay.
-    connections: usize,
+struct ClientConnections {
+    /// The open connections to this relay, by their serial numbers.
+    open: BTreeMap<u64, OpenConnection>,
+    /// Those that have made a claim and are not silent.
+    live_claimants: BTreeSet<u64>,
+    /// The number of claims, on any relay.
     claims: u64,
-    /// When the newest connection was opened, and the newest one that has made a claim. Times make the result
-    /// independent of the order in which a cluster reports the two.
-    newest_ms: u64,
+    /// When the newest connection that has made a claim was opened, and the newest one to another relay. Times make the
+    /// result independent of the order in which a cluster reports the two.
     newest_claimant_ms: u64,
+    newest_elsewhere_ms: u64,
 }
 
-impl ClaimCounts {
-    /// Records a new connection. Returns the client's count.
+#[derive(Debug)]
+struct OpenConnection {
+    since_ms: u64,
+    /// The client's claims from before this connection, and this connection's own.
+    earlier_claims: u64,
+    own_claims: u64,
+}
+
+impl ClientConnections {
+    /// Returns whether the newest connection has made no claim, as one that waits for its claims after a reconnect.
+    fn has_waiting_connection(&self, now_ms: u64) -> bool {
+        let here = self.open.values().next_back().map(|newest| newest.since_ms);
+        let elsewhere = Some(self.newest_elsewhere_ms).filter(|since_ms| now_ms.abs_diff(*since_ms) < ELSEWHERE_MS);
+        here.max(elsewhere) > Some(self.newest_claimant_ms)
+    }
+}
+
+impl SiblingTable {
+    /// Records a new connection. Returns its serial number.
     pub(crate) fn connect(&self, client: &ClientTag) -> u64 {
         let mut clients = lock(&self.0);
-        let counts = clients.entry(client.key().into()).or_default();
-        counts.connections += 1;
-        counts.newest_ms = counts.newest_ms.max(client.since_ms());
-        counts.claims
+        let all = clients.entry(client.key().into()).or_default();
+        let serial = all.open.keys().next_back().map_or(0, |newest| newest + 1);
+        let connection = OpenConnection { since_ms: client.since_ms(), earlier_claims: all.claims, own_claims: 0 };
+        all.open.insert(serial, connection);
+        serial
     }
 
     /// Records a new connection to another relay.
     #[cfg(feature = "cluster")]
     pub(crate) fn connect_elsewhere(&self, client: &ClientTag) {
-        if let Some(counts) = lock(&self.0).get_mut(client.key()) {
-            counts.newest_ms = counts.newest_ms.max(client.since_ms());
+        if let Some(all) = lock(&self.0).get_mut(client.key()) {
+            all.newest_elsewhere_ms = all.newest_elsewhere_ms.max(client.since_ms());
         }
     }
 
-    pub(crate) fn disconnect(&self, client: &ClientTag) {
+    pub(crate) fn disconnect(&self, client: &ClientTag, serial: u64) {
         let mut clients = lock(&self.0);
-        let Some(counts) = clients.get_mut(client.key()) else { return };
-        counts.connections -= 1;
-        if counts.connections == 0 {
+        let Some(all) = clients.get_mut(client.key()) else { return };
+        all.open.remove(&serial);
+        all.live_claimants.remove(&serial);
+        if all.open.is_empty() {
             clients.remove(client.key());
             shrink(&mut clients);
         }
     }
 
-    pub(crate) fn increment(&self, client: &ClientTag) {
-        if let Some(counts) = lock(&self.0).get_mut(client.key()) {
-            counts.claims += 1;
-            counts.newest_claimant_ms = counts.newest_claimant_ms.max(client.since_ms());
+    /// Counts a claim. `serial` is `None` for a connection to another relay.
+    pub(crate) fn count_claim(&self, client: &ClientTag, serial: Option<u64>) {
+        let mut clients = lock(&self.0);
+        let Some(all) = clients.get_mut(client.key()) else { return };
+        all.claims += 1;
+        all.newest_claimant_ms = all.newest_claimant_ms.max(client.since_ms());
+        if let Some(connection) = serial.and_then(|serial| all.open.get_mut(&serial)) {
+            connection.own_claims += 1;
+            all.live_claimants.extend(serial);
         }
     }
 
-    /// Returns whether the count exceeds what one connection knows of, and the newest connection is not a successor
-    /// that waits for claims.
-    pub(crate) fn show_sibling(&self, client: &ClientTag, known_claims: u64) -> bool {
+    pub(crate) fn set_silent(&self, client: &ClientTag, serial: u64, is_silent: bool) {
+        let mut clients = lock(&self.0);
+        let Some(all) = clients.get_mut(client.key()) else { return };
+        if is_silent {
+            all.live_claimants.remove(&serial);
+        } else if all.open.get(&serial).is_some_and(|connection| connection.own_claims > 0) {
+            all.live_claimants.insert(serial);
+        }
+    }
+
+    /// Returns whether a connection is one of several that a client uses, each for its own sessions.
+    pub(crate) fn has_sibling(&self, client: &ClientTag, serial: u64, now_ms: u64) -> bool {
         let clients = lock(&self.0);
-        let Some(counts) = clients.get(client.key()) else { return false };
-        counts.claims > known_claims && counts.newest_claimant_ms >= counts.newest_ms
+        let Some(all) = clients.get(client.key()) else { return false };
+        let Some(own) = all.open.get(&serial).filter(|own| own.own_claims > 0) else { return false };
+        let has_newer_live_claimant = all.live_claimants.last().is_some_and(|newest| *newest > serial);
+        let others_have_claimed = all.claims > own.earlier_claims + own.own_claims;
+        has_newer_live_claimant || (others_have_claimed && !all.has_waiting_connection(now_ms))
     }
 }

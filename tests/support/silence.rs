@@ -77,7 +77,7 @@ pub fn expect_dead_claimants_to_give_way(old: &Relay, new: &Relay) {
     expect_routed(&mut sender, "busy", &mut busy);
 }
 
-/// Connects clients that have a WebSocket per session to `old` and `new`. No socket reads until a probe has timed out.
+/// Connects clients that have a WebSocket per session to `old` and `new`. Most read nothing until a probe times out.
 pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     let mut sender = Ws::hello(new, "consumer", "page");
     let mut claim_and_wait = |relay, name, session| {
@@ -90,8 +90,15 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
         claim_and_wait(old, "fleet", "second"),
         claim_and_wait(new, "fleet", "third"),
         claim_and_wait(old, "batch", "long"),
+        claim_and_wait(old, "pool", "busy"),
     ];
+    // A socket that answers its probe shows that a spare connection is no reconnect.
+    let (_, mut answering) = claim_and_wait(old, "pool", "answering");
+    let _spare = Ws::hello_with(old, "emitter", "pool", CONTROL);
+    assert_eq!(answering.recv().opcode, opcode::PING);
+    answering.sync();
     drop(claim_and_wait(new, "batch", "short"));
+    Ws::hello(old, "emitter", "batch").close();
 
     // This client loses both of its sockets, and reconnects below. Only the new one declares commands.
     let mut lost = Ws::hello(old, "emitter", "pair");

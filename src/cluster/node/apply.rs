@@ -111,7 +111,7 @@ impl ClusterNode {
             }
             ClusterNote::Beat { id, lag_ms, probe, connected, .. } => {
                 if let Some(client) = connected {
-                    self.context.shared.counts.claims.connect_elsewhere(&client);
+                    self.context.shared.counts.siblings.connect_elsewhere(&client);
                 }
                 view.members.on_beat(from, &id, lag_ms);
                 self.probe_own(probe.into_iter(), None);

@@ -55,7 +55,7 @@ impl ClusterNode {
         if self.view.claims.begin(holder, session, (members, client.clone()), restored) {
             // This relay's cores count their own claims.
             if let Some(client) = client.filter(|_| !restored && holder.0 != self.context.instance) {
-                self.context.shared.counts.claims.increment(&client);
+                self.context.shared.counts.siblings.count_claim(&client, None);
             }
             let own = self.view.claims.holders_on(self.context.instance, session);
             self.probe_own(own.filter(|other| *other != holder), Some(session));

@@ -90,11 +90,6 @@ impl ClaimedSessions {
         self.claimed.take_if(|claimed| claimed.sessions.is_empty());
     }
 
-    /// Returns whether any claim was made by publishing.
-    pub(super) fn has_regular(&self) -> bool {
-        self.claimed.as_ref().is_some_and(|claimed| claimed.sessions.len() > claimed.restored.len())
-    }
-
     pub(super) fn is_restored(&self, session: &str) -> bool {
         self.claimed.as_ref().is_some_and(|claimed| claimed.restored.contains(session))
     }

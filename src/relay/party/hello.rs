@@ -118,8 +118,8 @@ pub struct Party {
     pub claims: ClaimedSessions,
     /// The claims that route no commands while the client is silent.
     pub suspended: ClaimedSessions,
-    /// What the client's count in `ClaimCounts` would be without the later claims of its other connections.
-    pub known_claims: u64,
+    /// Identifies the connection among its client's in `SiblingTable`.
+    pub serial: u64,
     /// Until this time, silence suspends the claims even beside a sibling, because one of them has a rival.
     pub contested_until: Deadline,
     /// Whether reading is paused until the previous message has been handled.
@@ -322,7 +322,7 @@ mod tests {
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
             suspended: ClaimedSessions::default(),
-            known_claims: 0,
+            serial: 0,
             contested_until: Deadline(0),
             awaiting: false,
             published: false,

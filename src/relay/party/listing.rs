@@ -267,7 +267,7 @@ mod tests {
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
             suspended: ClaimedSessions::default(),
-            known_claims: 0,
+            serial: 0,
             contested_until: crate::base::time::Deadline(0),
             awaiting: false,
             published: false,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use crate::base::time::{Deadline, Now};
+use crate::base::time::Deadline;
 use crate::engine::service::ConnId;
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::by_conn::ByConn;
@@ -47,7 +47,7 @@ impl Parties {
             hello: None,
             claims,
             suspended,
-            known_claims: 0,
+            serial: 0,
             contested_until: Deadline(0),
             awaiting: false,
             published: false,
@@ -76,7 +76,7 @@ impl Parties {
         let Some(party) = self.by_conn.get_mut(conn) else { return };
         self.shared.remember(&self.metrics, 0, hello.footprint());
         self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
-        party.known_claims = hello.client().map_or(0, |client| self.shared.counts.claims.connect(client));
+        party.serial = hello.client().map_or(0, |client| self.shared.counts.siblings.connect(client));
         party.hello = Some(Box::new(hello));
     }
 
@@ -116,8 +116,7 @@ impl Parties {
         };
         self.shared.remember(&self.metrics, before, party.claims.bytes());
         if let (Some(Some(_)), Some(client)) = (&begins, hello.client()) {
-            self.shared.counts.claims.increment(client);
-            party.known_claims += 1;
+            self.shared.counts.siblings.count_claim(client, Some(party.serial));
         }
         begins.map(|begins| ClaimNote { event: 0, conn, begins })
     }
@@ -180,7 +179,7 @@ impl Parties {
         if let Some(hello) = &party.hello {
             self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
             if let Some(client) = hello.client() {
-                self.shared.counts.claims.disconnect(client);
+                self.shared.counts.siblings.disconnect(client, party.serial);
             }
             self.shared.remember(&self.metrics, hello.footprint(), 0);
         }
@@ -191,13 +190,6 @@ impl Parties {
         if let Some(party) = self.by_conn.get_mut(conn) {
             party.contested_until = until;
         }
-    }
-
-    /// Returns whether a connection is one of several that a client uses, each for its own sessions.
-    pub(super) fn has_sibling(&self, party: &Party, now: Now) -> bool {
-        let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) else { return false };
-        let others_have_claimed = self.shared.counts.claims.show_sibling(client, party.known_claims);
-        others_have_claimed && party.claims.has_regular() && party.contested_until.is_due(now)
     }
 
     /// Withdraws a client's claims and keeps their names. Unlike [`Self::end_claims`], this withdraws all at once,

@@ -10,8 +10,10 @@ use std::sync::Arc;
 
 use crate::engine::service::{ConnId, Outbox, Post};
 use crate::limits::PROBE_TIME;
+use crate::protocol::moment::milliseconds;
 use crate::relay::Relay;
 use crate::relay::mail::RelayMail;
+use crate::relay::party::hello::Party;
 
 impl Relay {
     /// Checks whether a claimant is alive, because another connection may have replaced it.
@@ -30,22 +32,32 @@ impl Relay {
 
     /// Suspends or resumes a client's claims, according to whether it is silent.
     pub(in crate::relay) fn check_silence(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        if !out.out().is_silent(conn) {
+        let Some(party) = self.parties.get(conn) else { return };
+        let is_silent = out.out().is_silent(conn);
+        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) {
+            self.shared.counts.siblings.set_silent(client, party.serial, is_silent);
+        }
+        if !is_silent {
             return self.resume_claims(conn);
         }
-        let Some(party) = self.parties.get(conn) else { return };
         if party.claims.is_empty() {
             // A subscriber without a claim is taken for a consumer, which the idle timeout disconnects.
             if party.suspended.is_empty() && !self.reader.subscriptions().of(conn).is_empty() {
                 out.outbox().tolerate_silence(conn, false);
             }
-        } else if !self.parties.has_sibling(party, out.out().now()) {
+        } else if !self.keeps_claims_while_silent(out.out(), party) {
             self.on_client_disconnected(out.out(), conn);
             // A withdrawal must not overtake the event that made the claim.
             self.flush_websocket_events(out);
             self.parties.suspend_claims(conn, &mut self.sent);
             self.send_outgoing(out);
         }
+    }
+
+    fn keeps_claims_while_silent(&self, out: &dyn Outbox, party: &Party) -> bool {
+        let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) else { return false };
+        let now_ms = milliseconds(out.time_of_day());
+        party.contested_until.is_due(out.now()) && self.shared.counts.siblings.has_sibling(client, party.serial, now_ms)
     }
 
     /// Gives a client its suspended claims back, exactly as they were.
