@@ -205,12 +205,14 @@ impl Process {
         Some(core)
     }
 
-    /// Counts a guest of `core` as a connection. Fails if the reserve has no room for a client with `held` connections.
+    /// Counts a guest of `core` as a connection. Fails if the reserve is full, or `held` exceeds half of it.
     pub(super) fn assign_from_reserve(&self, core: CoreId, held: usize) -> bool {
         // Without a reserve, a guest below the limit means that the descriptors have run out.
         let Some(reserve) = self.connection_reserve.get().filter(|reserve| **reserve > 0) else { return false };
-        let allowed = if held > reserve / 2 { reserve / 2 } else { *reserve };
-        let add_one = |count| (count < self.limits.connections_max + allowed).then_some(count + 1);
+        if held > reserve.div_ceil(2) {
+            return false;
+        }
+        let add_one = |count| (count < self.limits.connections_max + reserve).then_some(count + 1);
         let is_counted = self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).is_ok();
         if let Some(load) = self.load(core).filter(|_| is_counted) {
             load.connections.fetch_add(1, Ordering::Relaxed);

@@ -667,7 +667,7 @@ pub trait Outbox {
     /// Counts such a connection as refused. The service sends the response.
     fn count_refused(&self) {}
     /// Lets such a connection finish its request, or stay as a stream or WebSocket. Fails if the reserve is used up.
-    /// `held` is the number of connections that its client has: one that has many gets only half of the reserve.
+    /// `held` counts its client's streams and WebSockets in the reserve, which may take only half of it.
     fn admit_above_limit(&mut self, _conn: ConnId, _held: usize) -> bool {
         false
     }

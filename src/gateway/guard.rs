@@ -178,7 +178,8 @@ impl ClientGuard {
             by_address = Some(self.usage.connect(address, max).ok_or_else(|| Denial::over_limit(ADDRESS_FULL, 0))?);
         }
         let principal = token.map_or(self.usage.principals.main(), |token| &token.principal.usage);
-        let by_principal = principal.connect().ok_or_else(|| Denial::over_limit(PRINCIPAL_FULL, 0))?;
+        let by_principal =
+            principal.connect(out.is_above_limit(conn)).ok_or_else(|| Denial::over_limit(PRINCIPAL_FULL, 0))?;
         if let Some(token) = token {
             self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
         }

@@ -37,8 +37,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             (Some(principal), Some(Endpoint::SessionEvents)) => principal.tenants != TenantGrant::NONE,
             (Some(principal), _) => !ActivityGrants::of(principal).publish.is_empty(),
         };
-        // A token that leaks streams or WebSockets must leave room for other tokens, and for its own POSTs.
-        let held = principal.filter(|_| head.method == "GET").map_or(0, |principal| principal.usage.connections());
+        // A token that leaks streams or WebSockets must leave room for other tokens.
+        let held = principal.map_or(0, |principal| principal.usage.reserve_connections());
         is_publisher && out.admit_above_limit(conn, held as usize)
     }
 }

@@ -152,7 +152,8 @@ fn the_publishers_reserve_is_limited_and_is_freed() {
     let server = Guarded::with(Files::new(), &format!("max-connections = 8\n{HS256}"), |options| {
         options.env("AEP_CORES", 1);
     });
-    let mut agents: Vec<_> = (0..8 + 16).map(|_| server.socket(&user("ann"), "a")).collect();
+    let mut agents: Vec<_> = (0..8).map(|_| server.socket(&user("eve"), "a")).collect();
+    agents.extend((0..16).map(|_| server.socket(&user("ann"), "a")));
     server.ask(&user("ann"), "GET /socket", "").expect_refusal(503, "busy");
     agents.extend((0..16).map(|_| server.socket(&user("eve"), "a")));
     server.ask(&user("bob"), "GET /socket", "").expect_refusal(503, "busy");

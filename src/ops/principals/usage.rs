@@ -30,6 +30,8 @@ pub(crate) struct PrincipalUsage {
     evictions: AtomicU64,
     /// The open streams and WebSockets.
     connections: AtomicU64,
+    /// Those of them that came through the publishers' reserve.
+    reserve_connections: AtomicU64,
     /// 0 if they are unlimited.
     connections_max: AtomicU64,
     /// Indexed by [`BufferLimit`](super::BufferLimit). Changed only under the lock of the ranking.
@@ -58,11 +60,15 @@ pub(crate) struct UsageReport {
 
 /// Counts one of a principal's connections until it is dropped.
 #[derive(Debug)]
-pub(crate) struct PrincipalPermit(Arc<PrincipalUsage>);
+pub(crate) struct PrincipalPermit {
+    usage: Arc<PrincipalUsage>,
+    uses_reserve: bool,
+}
 
 impl Drop for PrincipalPermit {
     fn drop(&mut self) {
-        self.0.connections.fetch_sub(1, Ordering::Relaxed);
+        self.usage.connections.fetch_sub(1, Ordering::Relaxed);
+        self.usage.reserve_connections.fetch_sub(self.uses_reserve.into(), Ordering::Relaxed);
     }
 }
 
@@ -90,8 +96,8 @@ impl PrincipalUsage {
         self.connections_max.store(limits.connections.unwrap_or(0) as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn connections(&self) -> u64 {
-        self.connections.load(Ordering::Relaxed)
+    pub(crate) fn reserve_connections(&self) -> u64 {
+        self.reserve_connections.load(Ordering::Relaxed)
     }
 
     fn connections_max(&self) -> Option<u64> {
@@ -99,11 +105,12 @@ impl PrincipalUsage {
     }
 
     /// Counts a stream or WebSocket, unless the principal is at its limit.
-    pub(crate) fn connect(self: &Arc<Self>) -> Option<PrincipalPermit> {
+    pub(crate) fn connect(self: &Arc<Self>, uses_reserve: bool) -> Option<PrincipalPermit> {
         let max = self.connections_max().unwrap_or(u64::MAX);
         let add_one = |count| (count < max).then_some(count + 1);
         self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).ok()?;
-        Some(PrincipalPermit(Arc::clone(self)))
+        self.reserve_connections.fetch_add(uses_reserve.into(), Ordering::Relaxed);
+        Some(PrincipalPermit { usage: Arc::clone(self), uses_reserve })
     }
 
     /// Charges a whole request if both rates allow anything now. Otherwise returns when to try again.
@@ -161,7 +168,7 @@ impl PrincipalUsage {
             events: value(&self.events),
             bytes: value(&self.bytes),
             rate_limited: value(&self.rate_limited),
-            connections: self.connections(),
+            connections: value(&self.connections),
             sessions,
             buffer_bytes,
             history_bytes,
