@@ -61,6 +61,7 @@ fn an_indexing_relay_passes_startup_probes_and_joins_only_afterwards() {
     wait_until("progress is logged", || starting.stderr().contains("indexing the NATS stream"));
     assert_eq!(admin(&starting, "/livez").status, 200);
     assert!(!is_ready(&starting));
+    wait_until("indexing does not count as lag", || starting.metric("cluster_lag_seconds", "") == 0);
     assert_eq!(other.metric("cluster_members", ""), 1);
     link.delay(0);
     wait_until("the relay has joined", || is_ready(&starting) && other.metric("cluster_members", "") == 2);

@@ -87,7 +87,6 @@ impl HealthMonitor {
         };
         let members = view.members.status(*instance, whole_ms(lag));
         metrics.cluster_members.set(members.len() as u64);
-        metrics.cluster_lag_seconds.set(lag.as_secs());
         metrics.cluster_queue_bytes.set(link.queued.get() as u64);
         link.event_bytes_max.store(stream.event_bytes_max(), Ordering::Relaxed);
         // A core that sees these flags must also see the size limit, and the events that were sent to the cores.
@@ -108,6 +107,8 @@ impl HealthMonitor {
         // Writes wait behind the records that a refill reads, so their lag does not indicate an outage.
         let records_left = metrics.cluster_lag_records.value();
         let is_refilling = self.progress.as_mut().is_some_and(|progress| progress.update(view, records_left));
+        let is_starting = is_refilling && self.refilling.is_some();
+        metrics.cluster_lag_seconds.set(if is_starting { 0 } else { lag.as_secs() });
         if is_refilling && !view.has_joined && self.level == HealthLevel::Ready {
             self.level = HealthLevel::NotReady;
         }
