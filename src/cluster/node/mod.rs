@@ -293,6 +293,10 @@ impl ClusterNode {
 
     /// Acts on completed writes, then sends what this step has produced to NATS and the cores.
     fn finish_step(&mut self) -> ControlFlow<()> {
+        // No other relay knows of this one yet.
+        if self.is_leaving && !self.may_write {
+            return ControlFlow::Break(());
+        }
         loop {
             self.announce_claims();
             let Some(action) = self.writer.take_completed() else { break };
