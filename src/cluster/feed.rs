@@ -31,6 +31,8 @@ pub(super) enum FeedEvent {
     Gap(GapKind),
     /// The last record read is no longer the one with its sequence number. Reading starts over.
     Rewind,
+    /// NATS has discarded every record that was indexed so far, and some that were not.
+    IndexExpired,
     /// A record from before the refill.
     OldRecord(StoredRecord, OwnedSemaphorePermit),
     Record(StoredRecord, OwnedSemaphorePermit),
@@ -140,7 +142,12 @@ impl StreamFollower {
                     identify(&self.context);
                     self.report(FeedEvent::Gap(kind)).await?;
                 }
-                Some(last) if this.0 > last.0 + 1 => identify(&self.context),
+                Some(last) if this.0 > last.0 + 1 => {
+                    identify(&self.context);
+                    if self.context.stream.first_sequence().await? > last.0 {
+                        self.send(FeedEvent::IndexExpired).await?;
+                    }
+                }
                 _ => {}
             }
             self.last = Some(this);

@@ -86,3 +86,24 @@ fn a_purged_session_leaves_the_others_listed() {
     assert_eq!(Vec::from_iter(names), ["new", "filler", "old"]);
     assert_eq!(replay(&restarted, &after(&["old"], 1)), old[2..]);
 }
+
+#[test]
+#[ignore = "needs nats-server"]
+fn events_that_expire_during_indexing_are_reported() {
+    let nats = Nats::start();
+    let first = nats.relay();
+    fill(&first);
+    first.publish(&events("cut", 0..5));
+    let end = stream_state(&nats, "last_seq");
+    large_events("later", 0..60, 60_000).chunks(1).for_each(|event| first.publish(event));
+    first.publish(&events("cut", 5..6));
+    let link = Link::to(nats.address());
+    link.delay(200);
+    let starting = relay(&link.url(), &SMALL_BUFFERS);
+    wait_until("progress is logged", || starting.stderr().contains("indexing the NATS stream"));
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "seq": end + 1 }).to_string());
+    link.delay(0);
+    wait_until("the relay is ready", || is_ready(&starting));
+    assert_eq!(starting.get("/history?session=cut").json()["evicted"], true);
+    assert_eq!(starting.metric("cluster_gaps", ""), 0);
+}

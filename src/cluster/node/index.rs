@@ -38,6 +38,12 @@ impl ClusterNode {
         }
     }
 
+    /// Makes the catalog begin again with the next record.
+    pub(super) fn restart_index(&mut self) {
+        self.view.sequence = 0;
+        self.view.continuity = ContinuityCheck::default();
+    }
+
     /// Ends indexing, before the refill's first record, which has the sequence number `first`.
     pub(super) fn finish_index(&mut self, first: u64) {
         self.advance_catalog(first);

@@ -173,6 +173,7 @@ impl ClusterNode {
                     _ if node.is_halted => {}
                     FeedEvent::Record(record, _charge) => node.apply(&record).await,
                     FeedEvent::OldRecord(record, _charge) => node.index(&record),
+                    FeedEvent::IndexExpired => node.restart_index(),
                     FeedEvent::MayJoin => node.may_write = true,
                     FeedEvent::Gap(kind) => node.on_gap(kind).await,
                     FeedEvent::Rewind => node.on_rewind().await,
