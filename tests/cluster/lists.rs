@@ -181,6 +181,9 @@ fn a_full_index_does_not_affect_a_list_that_no_dropped_session_can_match() {
         assert_eq!(last_page(&relay, TOKEN, &filter)["incomplete"], Value::Null, "{filter}");
     }
     assert_eq!(tail(&relay, TOKEN, "--filter={}").0, others[others.len() - 5..]);
+    let tonight = Vec::from_iter((0..5).map(|seq| event_at("tonight", seq, 3000).agent("nightly").build()));
+    relay.publish(&tonight);
+    assert_eq!(tail(&relay, TEAM_TOKEN, "--agent=nightly").0, tonight);
     assert_eq!(relay.metric("replays", ""), 0, "tail should need no replay");
     nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "keep": 300 }).to_string());
     wait_until("the dropped sessions have expired", || last_page(&relay, TOKEN, &json!({}))["incomplete"].is_null());

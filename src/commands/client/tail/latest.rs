@@ -48,26 +48,46 @@ impl LatestEvents {
         let mut history = HistoryClient::new(subscription);
         let sessions = match subscription.sessions() {
             Some(named) => named.into_iter().collect::<BTreeSet<_>>().into_iter().collect(),
-            None => self.latest_sessions(subscription, &mut history)?,
+            None => self.latest_sessions(&mut history)?,
         };
-        for session in sessions {
-            let newest_first = history.events(&session, self.count)?;
-            newest_first.iter().rev().for_each(|text| self.offer(text, &EventAttributes::read(text)));
+        self.read_sessions(&mut history, sessions)?;
+        // With `since`, the relay may be able to rule out the sessions that it cannot list.
+        if let Some(since_ms) = self.earliest_wanted_ms().filter(|_| history.is_incomplete()) {
+            history.sessions(usize::MAX, Some(since_ms))?;
+        }
+        if history.is_incomplete() {
+            let all = latest_first(replay_sessions(subscription)?);
+            self.events.clear();
+            self.times.clear();
+            self.read_sessions(&mut history, self.names_of_best(all))?;
         }
         Ok(history.into_notes())
     }
 
+    /// Returns the earliest time of an event that could still displace one, once there are `count` events.
+    fn earliest_wanted_ms(&self) -> Option<i64> {
+        let (oldest_ms, _) = self.events.keys().next().filter(|_| self.events.len() == self.count)?;
+        Some(oldest_ms + 1)
+    }
+
+    /// Returns the names of the first `count` sessions, the latest last.
+    fn names_of_best(&self, latest_first: Vec<LastMatch>) -> Vec<String> {
+        latest_first.into_iter().take(self.count).rev().map(|end| end.session).collect()
+    }
+
+    fn read_sessions(&mut self, history: &mut HistoryClient<'_>, sessions: Vec<String>) -> Result<(), LinkError> {
+        for session in sessions {
+            let newest_first = history.events(&session, self.count)?;
+            newest_first.iter().rev().for_each(|text| self.offer(text, &EventAttributes::read(text)));
+        }
+        Ok(())
+    }
+
     /// Returns the `count` sessions whose last matching events are the latest, the latest last.
-    fn latest_sessions(
-        &self,
-        subscription: &TailSubscription<'_>,
-        history: &mut HistoryClient<'_>,
-    ) -> Result<Vec<String>, LinkError> {
+    fn latest_sessions(&self, history: &mut HistoryClient<'_>) -> Result<Vec<String>, LinkError> {
         let mut wanted = self.count.saturating_mul(2);
         let mut best = latest_first(history.sessions(wanted, None)?);
-        // With `since`, the relay may be able to rule out the sessions that it cannot list.
-        let enough = if history.is_incomplete() { self.count } else { wanted };
-        let mut may_have_more = self.count > 0 && best.len() >= enough;
+        let mut may_have_more = self.count > 0 && best.len() >= wanted;
         // The list is ordered by activity, not by `time`. Each round asks only for the sessions that would displace one
         // of the best so far, because a relay may have to load every session that it lists.
         while may_have_more {
@@ -79,10 +99,7 @@ impl LatestEvents {
             may_have_more = candidates.len() >= wanted;
             best = merge_later(history, best, candidates)?;
         }
-        if history.is_incomplete() {
-            best = latest_first(replay_sessions(subscription)?);
-        }
-        Ok(best.into_iter().take(self.count).rev().map(|end| end.session).collect())
+        Ok(self.names_of_best(best))
     }
 }
 
