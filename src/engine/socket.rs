@@ -107,9 +107,10 @@ impl Socket {
         SockRef::from(&self.stream).recv_buffer_size().unwrap_or(0)
     }
 
-    /// Sets that size, as far as `net.core.rmem_max` allows. Linux doubles the value that it is given.
-    pub(super) fn set_receive_buffer_bytes(&self, bytes: usize) {
-        let _already_closed = SockRef::from(&self.stream).set_recv_buffer_size(bytes / 2);
+    /// Stops the kernel from growing the receive buffer, or lets it do so again.
+    #[cold]
+    pub(super) fn freeze_receive_buffer(&self, is_frozen: bool) {
+        kernel_state::lock_receive_buffer(self.stream.as_fd(), is_frozen);
     }
 
     /// Returns for how long the peer's TCP stack has left the kernel's attempts to send unanswered. A peer that merely

@@ -19,6 +19,8 @@
 //! [`RECEIVE_BYTES_FREE`]: crate::limits::RECEIVE_BYTES_FREE
 //! [`FAVOUR_BYTES_PER_SECOND_MIN`]: crate::limits::FAVOUR_BYTES_PER_SECOND_MIN
 
+use std::io;
+
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::upload::{CONNECTION_BYTES_MAX, UploadStatus, UploadTimer};
@@ -26,6 +28,7 @@ use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::process::ReceiveGrant;
+use crate::engine::socket::Received;
 use crate::limits::RECEIVE_BYTES_FREE;
 
 /// The waiting connections that are retried per iteration. Many may wait, and most retries fail.
@@ -49,11 +52,16 @@ impl Connections {
 }
 
 impl ConnectionMut<'_> {
-    /// Keeps the socket's receive buffer within its budget, after `read` bytes were read from it.
+    /// Reads the socket once, and keeps the growth of its receive buffer within the budget for that.
     #[inline]
-    pub(in crate::engine) fn limit_receive_buffer(&mut self, read: usize) {
+    pub(in crate::engine) fn read_socket(&mut self, into: &mut [u8]) -> io::Result<Received> {
         let (conn, budget) = (&mut *self.conn, &self.resources.process.receive_buffers);
-        conn.receive_buffer.on_read(read, conn.flags.readable, &conn.socket, budget);
+        conn.receive_buffer.before_read(&conn.socket, budget);
+        let received = conn.socket.read(into)?;
+        if let Received::Bytes(bytes) = received {
+            conn.receive_buffer.after_read(bytes, bytes == into.len(), &conn.socket, budget);
+        }
+        Ok(received)
     }
 
     /// Returns how many bytes the connection may read now, or 0 if it must wait.

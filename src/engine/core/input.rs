@@ -113,7 +113,6 @@ impl SocketReader {
         resources.log.note_read(id, read);
         if let Some(mut conn) = host.find(id) {
             conn.count_receiving();
-            conn.limit_receive_buffer(read);
             conn.schedule_upload_check();
         }
         read + inflating_cost
@@ -138,7 +137,7 @@ fn read_once<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8
 /// Reads the socket once, and handles EOF and errors. Returns the number of bytes, or `None` if no more will come.
 fn receive<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
     let mut conn = host.find(id)?;
-    match conn.socket.read(buffer) {
+    match conn.read_socket(buffer) {
         Ok(Received::Bytes(bytes)) => {
             // A short read has emptied the socket. A pending EOF needs another read, because no further event will
             // announce it.

@@ -1,15 +1,17 @@
-//! Asks Linux how much memory a socket's output holds, and whether its peer still answers. Other systems report
-//! neither.
+//! Asks Linux how much memory a socket's output holds, and whether its peer still answers, and locks the size of its
+//! receive buffer. Other systems do none of this.
 //!
-//! No safe wrapper offers `SO_MEMINFO` or `TCP_INFO`. Without them, the relay cannot tell an empty socket from one that
-//! holds 256 KiB, nor a peer that reads slowly from one that has vanished.
+//! No safe wrapper offers `SO_MEMINFO`, `TCP_INFO` or `SO_BUF_LOCK`. Without the first two, the relay cannot tell an
+//! empty socket from one that holds 256 KiB, nor a peer that reads slowly from one that has vanished. `SO_RCVBUF` cannot
+//! replace the third, because it shrinks a buffer to `net.core.rmem_max`, and cannot be undone.
 //!
 //! # Safety argument
 //!
 //! `getsockopt` writes at most `len` bytes to the array, and the number written to `len`. Both are local variables that
-//! outlive the call, and every bit pattern is a valid `u32`. The descriptor is borrowed, so it stays open.
+//! outlive the call, and every bit pattern is a valid `u32`. `setsockopt` only reads a local integer, whose size it is
+//! given. The descriptor is borrowed, so it stays open.
 
-#![allow(unsafe_code, reason = "`getsockopt` takes raw pointers; see the safety argument")]
+#![allow(unsafe_code, reason = "socket options take raw pointers; see the safety argument")]
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -64,3 +66,19 @@ fn read_option<const WORDS: usize>(socket: BorrowedFd<'_>, option: SocketOption)
 fn read_option<const WORDS: usize>(_: BorrowedFd<'_>, _: SocketOption) -> Option<[u32; WORDS]> {
     None
 }
+
+/// Turns the automatic sizing of the receive buffer off or on. This has no effect before Linux 5.14.
+#[cfg(target_os = "linux")]
+pub(super) fn lock_receive_buffer(socket: BorrowedFd<'_>, is_locked: bool) {
+    use std::os::fd::AsRawFd;
+
+    const SOCK_RCVBUF_LOCK: libc::c_int = 2;
+
+    let locks = if is_locked { SOCK_RCVBUF_LOCK } else { 0 };
+    let (value, len) = ((&raw const locks).cast(), size_of_val(&locks) as libc::socklen_t);
+    // SAFETY: see the module's safety argument.
+    let _unsupported = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_BUF_LOCK, value, len) };
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn lock_receive_buffer(_: BorrowedFd<'_>, _: bool) {}
