@@ -101,10 +101,7 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     Ws::hello(old, "emitter", "batch").close();
 
     // This client loses both of its sockets, and reconnects below. Only the new one declares commands.
-    let mut lost = Ws::hello(old, "emitter", "pair");
-    let mut lost_too = claim(old, "pair", "{}", "right");
-    lost.text(event("left", 0).build());
-    [&mut lost, &mut lost_too].into_iter().for_each(Ws::sync);
+    let _lost = ["left", "right"].map(|session| claim(old, "pair", "{}", session));
 
     // This client has really reconnected, although it begins with a new session.
     let mut dead = claim(old, "moved", "{}", "continued");
@@ -115,8 +112,10 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     successor.sync();
     wait_until("the session is claimed", || !claimants(&mut sender, "right").is_empty());
     let mut waiting = Ws::hello_with(new, "emitter", "pair", CONTROL);
-    await_only_claimant_with_control(&mut sender, "right");
-    expect_routed(&mut sender, "right", &mut waiting);
+    for session in ["left", "right"] {
+        await_only_claimant_with_control(&mut sender, session);
+        expect_routed(&mut sender, session, &mut waiting);
+    }
     for session in ["continued", "waiting"] {
         await_only_claimant_with_control(&mut sender, session);
         expect_routed(&mut sender, session, &mut successor);

@@ -7,6 +7,7 @@
 //! A connection with a sibling (`relay/siblings.rs`) keeps its claims, which would otherwise be restored to the sibling.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::engine::service::{ConnId, Outbox, Post};
 use crate::limits::PROBE_TIME;
@@ -14,6 +15,9 @@ use crate::protocol::moment::milliseconds;
 use crate::relay::Relay;
 use crate::relay::mail::RelayMail;
 use crate::relay::party::hello::Party;
+
+/// How often a silent claimant checks whether its sibling has fallen silent too.
+const SIBLING_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Relay {
     /// Checks whether a claimant is alive, because another connection may have replaced it.
@@ -45,7 +49,10 @@ impl Relay {
             if party.suspended.is_empty() && !self.reader.subscriptions().of(conn).is_empty() {
                 out.outbox().tolerate_silence(conn, false);
             }
-        } else if !self.keeps_claims_while_silent(out.out(), party) {
+        } else if self.keeps_claims_while_silent(out.out(), party) {
+            let recheck_at = out.out().now().after(SIBLING_CHECK_INTERVAL);
+            out.outbox().arm(conn, recheck_at);
+        } else {
             self.on_client_disconnected(out.out(), conn);
             // A withdrawal must not overtake the event that made the claim.
             self.flush_websocket_events(out);
