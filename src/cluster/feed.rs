@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc::Sender;
@@ -23,6 +24,7 @@ const REFILL_RECORDS_MAX: u64 = 1_000_000;
 const REGRESSIONS_MAX: u32 = 3;
 /// Reading pauses while the event loop has this many bytes of records left to apply.
 const READ_AHEAD_BYTES: usize = 4 << 20;
+const HOLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) enum FeedEvent {
     /// A starting relay need not delay its `Join` any longer, because indexing is over or has been interrupted.
@@ -78,6 +80,8 @@ struct StreamFollower {
     last: Option<(u64, u32)>,
     /// The sequence number at which the refill begins.
     refill_from: u64,
+    /// When indexing last found that missing records were purged, and had not expired.
+    purge_seen: Option<Instant>,
     regressions: u32,
     read_ahead: Arc<Semaphore>,
 }
@@ -85,7 +89,8 @@ struct StreamFollower {
 /// Sends the stream's records to `events` until that channel closes.
 pub(super) async fn follow(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
     let read_ahead = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
-    let mut follower = StreamFollower { context, events, last: None, refill_from: 0, regressions: 0, read_ahead };
+    let mut follower =
+        StreamFollower { context, events, last: None, refill_from: 0, purge_seen: None, regressions: 0, read_ahead };
     let mut logged = String::new();
     while !follower.events.is_closed() {
         if follower.context.stream.is_connected()
@@ -144,7 +149,7 @@ impl StreamFollower {
                 }
                 Some(last) if this.0 > last.0 + 1 => {
                     identify(&self.context);
-                    if self.context.stream.first_sequence().await? > last.0 {
+                    if self.has_expired(last.0).await? {
                         self.send(FeedEvent::IndexExpired).await?;
                     }
                 }
@@ -159,6 +164,17 @@ impl StreamFollower {
                 return Ok(());
             }
         }
+    }
+
+    /// Returns whether NATS has discarded a record that precedes a hole. A purged session can leave thousands of holes,
+    /// so those that closely follow one of them are not checked.
+    async fn has_expired(&mut self, sequence: u64) -> Result<bool, String> {
+        if self.purge_seen.is_some_and(|at| at.elapsed() < HOLE_CHECK_INTERVAL) {
+            return Ok(false);
+        }
+        let has_expired = self.context.stream.first_sequence().await? > sequence;
+        self.purge_seen = (!has_expired).then(Instant::now);
+        Ok(has_expired)
     }
 
     async fn report(&mut self, event: FeedEvent) -> Result<(), String> {
