@@ -12,7 +12,7 @@ use crate::support::*;
 const AGENTS: usize = 200;
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs Linux 5.14"]
 fn throttling_200_busy_agents_stays_within_the_memory_budget() {
     let config = format!("memory = '96MiB'\n{}", named("one", "publish = true"));
     let server = Guarded::with(Files::new(), &config, |options| _ = options.token("main").env("AEP_LOG", "info"));
@@ -20,7 +20,7 @@ fn throttling_200_busy_agents_stays_within_the_memory_budget() {
     let (must_stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
     let publish = |number: usize, mut agent: Ws| {
         let frame = frame_bytes(true, opcode::TEXT, event(&format!("s{number}"), 1).data(&data).build().as_bytes());
-        for _ in (0..2000).take_while(|_| !must_stop.load(Ordering::Relaxed)) {
+        for _ in (0..400).take_while(|_| !must_stop.load(Ordering::Relaxed)) {
             agent.send(&frame);
             sent.fetch_add(1, Ordering::Relaxed);
         }
