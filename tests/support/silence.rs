@@ -97,8 +97,9 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     let _spare = Ws::hello_with(old, "emitter", "pool", CONTROL);
     assert_eq!(answering.recv().opcode, opcode::PING);
     answering.sync();
-    drop(claim_and_wait(new, "batch", "short"));
+    let short = claim_and_wait(new, "batch", "short");
     Ws::hello(old, "emitter", "batch").close();
+    drop(short);
 
     // This client loses both of its sockets, and reconnects below. Only the new one declares commands.
     let _lost = ["left", "right"].map(|session| claim(old, "pair", "{}", session));

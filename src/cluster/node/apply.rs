@@ -110,7 +110,7 @@ impl ClusterNode {
                 view.announce_after = Some(view.sequence);
             }
             ClusterNote::Beat { id, lag_ms, probe, connected, .. } => {
-                if let Some(client) = connected {
+                if let Some(client) = connected.filter(|_| from != local) {
                     self.context.shared.counts.siblings.connect_elsewhere(&client);
                 }
                 view.members.on_beat(from, &id, lag_ms);
