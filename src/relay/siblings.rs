@@ -11,8 +11,10 @@ use crate::base::mutex::lock;
 use crate::limits::PROBE_TIME;
 use crate::relay::lapsed_claims::ClientTag;
 
+/// How long a new connection has for its first event, before it is taken to be waiting for claims.
+const FIRST_EVENT_MS: u64 = PROBE_TIME.as_millis() as u64;
 /// How long a new connection to another relay counts as open. That relay does not report its end.
-const ELSEWHERE_MS: u64 = 3 * PROBE_TIME.as_millis() as u64;
+const ELSEWHERE_MS: u64 = 3 * FIRST_EVENT_MS;
 
 /// The connections of each client that is connected to this relay, and the claims that they have made by publishing.
 #[derive(Debug, Default)]
@@ -45,7 +47,8 @@ impl ClientConnections {
     fn has_waiting_connection(&self, now_ms: u64) -> bool {
         let here = self.open.values().next_back().map(|newest| newest.since_ms);
         let elsewhere = Some(self.newest_elsewhere_ms).filter(|since_ms| now_ms.abs_diff(*since_ms) < ELSEWHERE_MS);
-        here.max(elsewhere) > Some(self.newest_claimant_ms)
+        let without_claim = here.max(elsewhere).filter(|since_ms| *since_ms > self.newest_claimant_ms);
+        without_claim.is_some_and(|since_ms| now_ms.abs_diff(since_ms) >= FIRST_EVENT_MS)
     }
 }
 
@@ -109,5 +112,24 @@ impl SiblingTable {
         let has_newer_live_claimant = all.live_claimants.last().is_some_and(|newest| *newest > serial);
         let others_have_claimed = all.claims > own.earlier_claims + own.own_claims;
         has_newer_live_claimant || (others_have_claimed && !all.has_waiting_connection(now_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_connection_has_ten_seconds_to_publish_before_it_counts_as_a_reconnect() {
+        let table = SiblingTable::default();
+        let [busy, ended, new] = [1000, 2000, 60_000].map(|since_ms| ClientTag::new(None, "a", "i", since_ms));
+        let [busy_serial, ended_serial] = [&busy, &ended].map(|client| {
+            let serial = table.connect(client);
+            table.count_claim(client, Some(serial));
+            serial
+        });
+        table.disconnect(&ended, ended_serial);
+        table.connect(&new);
+        assert_eq!([69_999, 70_000].map(|now_ms| table.has_sibling(&busy, busy_serial, now_ms)), [true, false]);
     }
 }
