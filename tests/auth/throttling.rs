@@ -12,7 +12,7 @@ use crate::support::*;
 const AGENTS: usize = 200;
 
 #[test]
-#[ignore = "needs Linux 5.14"]
+#[ignore = "needs Linux 5.15"]
 fn throttling_200_busy_agents_stays_within_the_memory_budget() {
     let config = format!("memory = '96MiB'\n{}", named("one", "publish = true"));
     let server = Guarded::with(Files::new(), &config, |options| _ = options.token("main").env("AEP_LOG", "info"));

@@ -67,7 +67,7 @@ fn read_option<const WORDS: usize>(_: BorrowedFd<'_>, _: SocketOption) -> Option
     None
 }
 
-/// Turns the automatic sizing of the receive buffer off or on. This has no effect before Linux 5.14.
+/// Turns the automatic sizing of the receive buffer off or on. This has no effect before Linux 5.15.
 #[cfg(target_os = "linux")]
 pub(super) fn lock_receive_buffer(socket: BorrowedFd<'_>, is_locked: bool) {
     use std::os::fd::AsRawFd;
