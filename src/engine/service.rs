@@ -642,6 +642,9 @@ pub trait Outbox {
     }
     /// Sends a close frame after the queued data, and completes the close handshake.
     fn close_websocket(&mut self, conn: ConnId, close: WebSocketClose<'_>);
+    /// Chooses whether a WebSocket stays open after its peer's close frame, EOF or protocol error, because the service
+    /// still owes replies to earlier messages. The engine handles such an end as soon as the delay is turned off.
+    fn delay_close(&mut self, _conn: ConnId, _delay: bool) {}
     /// Disconnects a client and discards its queued data, except for a partly written frame or chunk. A WebSocket then
     /// gets `last` (already framed) and a close frame. An SSE stream gets the end of its body. The client has
     /// [`crate::limits::CLOSE_TIME`] to read these. `ending` is the reason shown in the log and metrics.

@@ -235,6 +235,7 @@ impl Relay {
         match answer {
             DeferredReply::Response(conn, response) => out.respond(conn, response),
             DeferredReply::Accepted(conns) => conns.iter().for_each(|conn| out.respond_with(*conn, &self.accepted_one)),
+            DeferredReply::Windowed(conn, frame) => self.send_pending_reply(out, conn, &frame),
             DeferredReply::Frame(conn, frame) => {
                 self.reader.push_frame(out, conn, &frame);
                 self.resume_after_reply(out, conn);

@@ -75,7 +75,7 @@ use crate::relay::frames::discovery::{self, AdvertisedStore};
 use crate::relay::history::{HistoryRequest, HistoryRequests};
 use crate::relay::ingest::allowance::Allowances;
 use crate::relay::ingest::session_cap::{OwedEvictions, SessionCap};
-use crate::relay::ingest::{Ingest, PostParseOutcome, backpressure};
+use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_TURN, PostParseOutcome, backpressure};
 pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::owner::Owner;
@@ -85,6 +85,7 @@ pub use crate::relay::directory::Directory;
 use crate::relay::party::parties::Parties;
 use crate::relay::party::roster::{ConnectionLists, ListRequest};
 use crate::relay::party::socket::{self, DeferredMessage};
+use crate::relay::party::window::ReplyWindows;
 use crate::relay::reader::Reader;
 use crate::relay::reader::consumers::REASON_SHUTDOWN;
 use crate::relay::reader::describe;
@@ -115,6 +116,7 @@ pub struct Relay {
     inflow: Inflow<RelayMail>,
     reader: Reader,
     parties: Parties,
+    windows: ReplyWindows,
     /// The principal of each connection whose latest request had a scoped token.
     principals: ByConn<Arc<Principal>>,
     lists: ConnectionLists,
@@ -125,7 +127,7 @@ pub struct Relay {
     /// Commands read in this iteration. They are sent only after the core has handled the messages that had already
     /// arrived, so that the owners know of every claim that the senders can have seen.
     commands: RelayMailQueue,
-    /// Large WebSocket messages, and throttled events that are now due, in the order in which they will be parsed.
+    /// Large WebSocket messages, and others whose wait is over, in the order in which they will be parsed.
     deferred: VecDeque<DeferredMessage>,
     /// Events that wait for their principal's rate limit, at most one per WebSocket.
     throttled: BTreeMap<ConnId, DeferredMessage>,
@@ -159,6 +161,7 @@ impl Relay {
             inflow: Inflow::new(pace),
             reader: Reader::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
             parties: Parties::new(Arc::clone(&shared), Arc::clone(&metrics)),
+            windows: ReplyWindows::default(),
             lists: ConnectionLists::new(Arc::clone(&shared)),
             histories: HistoryRequests::default(),
             erasures: 0,
@@ -294,8 +297,9 @@ impl Relay {
 /// iteration has handled one, it skips the remaining parsing and buffering.
 impl Relay {
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
-        if !self.deferred.is_empty() && !self.inflow.had_large() {
-            self.parse_deferred_message(out);
+        let mut budget = PARSE_BYTES_PER_TURN;
+        while !self.deferred.is_empty() && !self.inflow.had_large() && budget > 0 {
+            self.parse_deferred_message(out, &mut budget);
         }
         if self.ingest.has_jobs() && !self.inflow.had_large() {
             self.parse_posts(out);
@@ -501,6 +505,7 @@ impl Protocol for Relay {
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.on_client_disconnected(out.out(), conn);
         self.parties.on_gone(conn);
+        self.windows.forget(conn);
         if self.throttled.remove(&conn).is_some() {
             self.report_unpublished(conn);
         }
@@ -605,6 +610,7 @@ impl Relay {
         assert!(self.is_quiescent(), "a request is still waiting for a response");
         assert!(self.shared.remembers_nothing(), "subscriptions or claims are still counted after all clients left");
         assert!(self.parties.all().is_empty() && self.parked.is_empty(), "connections remain after all clients left");
+        self.windows.check_empty();
         self.owner.check_empty();
         self.reader.check_empty();
     }

@@ -2,7 +2,7 @@
 //! I/O; the caller sends the frames that are appended to `out`.
 //!
 //! - The state becomes `Closing` when our close frame is queued first, and `Closed` on the peer's close frame or a
-//!   protocol error.
+//!   protocol error. The service can delay the latter until it has queued the replies to earlier messages.
 //! - Messages are delivered only in `Open`. Later ones are skipped without buffering.
 //! - A frame or message that a read leaves incomplete gets an upload timer, even if only its header has begun. Control
 //!   frames do not count as upload progress, but do show that the peer is alive.
@@ -16,6 +16,7 @@ use crate::engine::connection::timers::Stagger;
 use crate::engine::connection::upload::UploadTimer;
 use crate::engine::service::{Ending, Group, Liveness, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{PROBE_TIME, STANDSTILL_MIN};
+use crate::wire::websocket::close::{CloseCode, Fault};
 use crate::wire::websocket::frame::{encode_close, encode_ping, encode_pong};
 use crate::wire::websocket::{Incoming, MessageDecoder, Payload};
 
@@ -50,6 +51,26 @@ pub(in crate::engine) struct WebSocket {
     pong_bytes: u32,
     /// The queued bytes up to the end of the last pong.
     pongs_end: u32,
+    /// Whether the service owes replies, which must be sent before the connection closes.
+    delays_close: bool,
+    delayed_end: Option<Box<InputEnd>>,
+}
+
+/// How a peer's input ended.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::engine) enum InputEnd {
+    Close(Option<CloseCode>),
+    Fault(Fault),
+    Eof,
+}
+
+impl InputEnd {
+    pub(in crate::engine) const fn ending(self) -> Ending {
+        match self {
+            Self::Close(_) | Self::Eof => Ending::Peer,
+            Self::Fault(_) => Ending::ProtocolError,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,6 +126,8 @@ impl WebSocket {
             is_silent: false,
             pong_bytes: 0,
             pongs_end: 0,
+            delays_close: false,
+            delayed_end: None,
         }
     }
 
@@ -161,22 +184,42 @@ impl WebSocket {
                 WebSocketStep::Done
             }
             Some(Incoming::Text(_) | Incoming::TooLarge | Incoming::Ping(_) | Incoming::Pong) => WebSocketStep::Done,
-            Some(Incoming::Close(code)) => {
-                if open {
-                    encode_close(out, code, "");
-                }
-                self.state = WebSocketState::Closed;
-                WebSocketStep::Closed(Ending::Peer)
-            }
-            Some(Incoming::Fault(fault)) => {
-                if open {
-                    encode_close(out, Some(fault.code), fault.reason);
-                }
-                self.state = WebSocketState::Closed;
-                WebSocketStep::Closed(Ending::ProtocolError)
-            }
+            Some(Incoming::Close(code)) => self.on_end(InputEnd::Close(code), out),
+            Some(Incoming::Fault(fault)) => self.on_end(InputEnd::Fault(fault), out),
         };
         (used, step)
+    }
+
+    #[cold]
+    fn on_end(&mut self, end: InputEnd, out: &mut Vec<u8>) -> WebSocketStep<'static> {
+        if self.try_delay(end) {
+            return WebSocketStep::Done;
+        }
+        self.answer_end(end, out);
+        WebSocketStep::Closed(end.ending())
+    }
+
+    /// Keeps `end` for later if the service still owes replies. Returns whether it does.
+    pub(in crate::engine) fn try_delay(&mut self, end: InputEnd) -> bool {
+        self.delayed_end = self.delays_close.then(|| Box::new(end));
+        self.delays_close
+    }
+
+    /// Sets whether the end of the input is delayed. Returns an end that must now be answered.
+    pub(in crate::engine) fn delay_close(&mut self, delay: bool) -> Option<Box<InputEnd>> {
+        self.delays_close = delay;
+        self.delayed_end.take_if(|_| !delay)
+    }
+
+    /// Enters the closed state, and appends a close frame to `out` if one is due.
+    pub(in crate::engine) fn answer_end(&mut self, end: InputEnd, out: &mut Vec<u8>) {
+        match end {
+            _ if !self.is_open() => {}
+            InputEnd::Close(code) => encode_close(out, code, ""),
+            InputEnd::Fault(fault) => encode_close(out, Some(fault.code), fault.reason),
+            InputEnd::Eof => {}
+        }
+        self.state = WebSocketState::Closed;
     }
 
     pub(in crate::engine) fn on_close_queued(&mut self) {
@@ -192,7 +235,7 @@ impl WebSocket {
     }
 
     pub(in crate::engine) const fn takes_input(&self) -> bool {
-        self.pong_bytes <= PONG_BYTES_MAX
+        self.pong_bytes <= PONG_BYTES_MAX && self.delayed_end.is_none()
     }
 
     /// Returns the memory held for an incomplete message.

@@ -102,7 +102,20 @@ impl ConnectionMut<'_> {
         self.begin_close(ending);
         self.count_receiving();
         self.set_deadline(self.resources.clock.now().after(CLOSE_TIME));
+        self.delay_close(false);
         self.schedule_input();
+    }
+
+    /// Implements `Outbox::delay_close`.
+    pub(super) fn delay_close(&mut self, delay: bool) {
+        let ProtocolState::WebSocket(protocol) = &mut self.conn.protocol else { return };
+        let Some(end) = protocol.delay_close(delay) else { return };
+        self.queue(|conn, out| {
+            if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
+                protocol.answer_end(*end, out);
+            }
+        });
+        self.finish(end.ending());
     }
 
     /// Disconnects a consumer and discards its queue, except for a partly sent message.

@@ -176,6 +176,12 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
+    fn delay_close(&mut self, id: ConnId, delay: bool) {
+        if let Some(mut conn) = find_open(self, id) {
+            conn.delay_close(delay);
+        }
+    }
+
     fn cut(&mut self, id: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         if let Some(mut conn) = find_open(self, id) {
             conn.cut(last, close, ending);

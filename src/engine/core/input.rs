@@ -23,6 +23,7 @@ use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::leftover::Leftover;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::upload::CONNECTION_BYTES_MAX;
+use crate::engine::connection::websocket::InputEnd;
 use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::{Received, Socket};
@@ -198,6 +199,11 @@ fn on_end<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
     let Some(mut conn) = host.find(id) else { return };
     conn.flags.readable = false;
     conn.flags.peer_ended = true;
+    if let ProtocolState::WebSocket(protocol) = &mut conn.protocol
+        && protocol.try_delay(InputEnd::Eof)
+    {
+        return;
+    }
     match (&conn.protocol, conn.close_state.phase()) {
         (_, ClosePhase::Lingering(_)) => conn.end_after_delivery(Ending::Complete),
         (_, ClosePhase::Finishing(_) | ClosePhase::Over) => {}

@@ -30,7 +30,9 @@ impl Relay {
             return;
         }
         // A batch does not record its WebSockets, so every client with unconfirmed events must reconnect.
-        let unconfirmed = self.parties.all().iter().filter(|(_, party)| party.published || party.awaiting);
+        let parties = self.parties.all().iter();
+        let unconfirmed =
+            parties.filter(|(conn, party)| party.published || party.awaiting || self.windows.has_pending(*conn));
         let conns: Vec<ConnId> = unconfirmed.map(|(conn, _)| conn).collect();
         self.reader.flush_classes(out);
         conns.into_iter().for_each(|conn| self.reader.dismiss(out, conn));

@@ -351,7 +351,7 @@ impl Ingest {
     }
 
     /// Schedules `owed` evictions for when all WebSocket events sent so far are buffered. Merging keeps the barrier
-    /// small: besides one entry per waiting connection, there are at most two with evictions only.
+    /// small: between two pending replies, there are at most two entries with evictions only.
     fn schedule_evictions(&mut self, owed: usize) {
         if owed == 0 {
             return;
@@ -383,7 +383,7 @@ impl Ingest {
 
     fn move_replies_to_barrier(&mut self) {
         for (conn, frame) in self.replies.drain(..) {
-            self.barrier.wait(OwedEvictions { owed: 0, answer: Some(DeferredReply::Frame(conn, frame)) });
+            self.barrier.wait(OwedEvictions { owed: 0, answer: Some(DeferredReply::Windowed(conn, frame)) });
         }
     }
 
@@ -633,7 +633,7 @@ mod tests {
         ingest.admitted(CoreId(0), Receipt::Live, 0);
         for slot in 0..2 {
             let answer = ingest.take_websocket_evictions().unwrap().answer;
-            assert_eq!(answer, Some(DeferredReply::Frame(conn(slot), Vec::new())));
+            assert_eq!(answer, Some(DeferredReply::Windowed(conn(slot), Vec::new())));
         }
         assert!(ingest.is_idle());
     }
@@ -651,7 +651,7 @@ mod tests {
         ingest.schedule_evictions(4);
         assert_eq!(ingest.take_websocket_evictions(), None, "nothing is admitted");
         ingest.barrier.acknowledged(0);
-        let answer = Some(DeferredReply::Frame(conn, Vec::new()));
+        let answer = Some(DeferredReply::Windowed(conn, Vec::new()));
         for (owed, answer) in [(1, None), (5, None), (0, answer), (4, None)] {
             assert_eq!(ingest.take_websocket_evictions(), Some(OwedEvictions { owed, answer }));
         }

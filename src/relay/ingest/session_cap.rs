@@ -44,6 +44,8 @@ pub enum DeferredReply {
     Accepted(Publishers),
     /// A WebSocket frame, after which reading from the connection resumes.
     Frame(ConnId, Vec<u8>),
+    /// A WebSocket frame that counts towards its connection's window (`party/window.rs`).
+    Windowed(ConnId, Vec<u8>),
 }
 
 /// The evictions that buffered events require, and the reply that waits for them.

@@ -9,3 +9,4 @@ pub mod request;
 pub mod roster;
 mod silence;
 pub mod socket;
+pub(super) mod window;

@@ -1,9 +1,9 @@
 //! Handles the messages of `/socket` in order: first the hello, then events and requests (protocol §6).
 //!
-//! A message whose reply depends on other cores (`subscribe`, `roster`, a command, or a `ping` after events) pauses
-//! reading until the reply is queued, so that replies keep the order of the messages. A large message also pauses
-//! reading while it is parsed over several event loop iterations. It is handled even if its connection closes
-//! meanwhile.
+//! A message whose reply depends on other cores (`subscribe`, `roster` or a command) pauses reading until the reply is
+//! queued, so that replies keep the order of the messages. A `ping` after events does not (`window.rs`). A large
+//! message pauses reading while it is parsed over several event loop iterations. It is handled even if its connection
+//! closes meanwhile.
 
 use std::sync::Arc;
 
@@ -29,12 +29,11 @@ use crate::relay::event::Batch;
 use crate::relay::event::{Event, EventFault, Scope, SlicedParse};
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::relay::frames::{discovery, message};
-use crate::relay::ingest::{PARSE_BYTES_PER_TURN, event_too_large};
+use crate::relay::ingest::event_too_large;
 use crate::relay::mail::{Command, OwnerInput, RelayMail};
 use crate::relay::party::hello::{Hello, HelloError};
 use crate::relay::party::request::{FrameRequest, Requester};
 use crate::relay::party::roster::ListRequest;
-use crate::relay::reader::Reader;
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 
 pub(in crate::relay) const HELLO_TIMEOUT: HelloError = HelloError {
@@ -42,7 +41,7 @@ pub(in crate::relay) const HELLO_TIMEOUT: HelloError = HelloError {
     detail: "AEP_HELLO_TIME: the WebSocket's first message (hello) did not arrive in time",
 };
 
-/// A message that is handled in a later iteration, because it is large or rate-limited.
+/// A message that is handled in a later iteration, because it is large, is rate-limited or follows a pending reply.
 #[derive(Debug)]
 pub(in crate::relay) struct DeferredMessage {
     conn: ConnId,
@@ -74,13 +73,7 @@ impl Relay {
             }
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
                 self.parties.settle(conn);
-                self.deferred.push_back(DeferredMessage {
-                    conn,
-                    text: text.into_vec(),
-                    parse: SlicedParse::default(),
-                    principal,
-                    is_charged: false,
-                });
+                self.deferred.push_back(self.deferred_message(conn, text.into_vec()));
                 self.parties.await_answer(conn);
                 return Flow::Park;
             }
@@ -94,11 +87,11 @@ impl Relay {
     }
 
     /// Continues parsing the first deferred message, and handles it once it is complete.
-    pub(in crate::relay) fn parse_deferred_message(&mut self, out: &mut dyn Post<RelayMail>) {
-        let mut budget = PARSE_BYTES_PER_TURN;
+    pub(in crate::relay) fn parse_deferred_message(&mut self, out: &mut dyn Post<RelayMail>, budget: &mut usize) {
         let Some(message) = self.deferred.front_mut() else { return };
         // A parse error is reported to the client below.
-        if message.parse.walk(&message.text, &mut budget) == Ok(false) {
+        if message.parse.walk(&message.text, budget) == Ok(false) {
+            *budget = 0;
             return;
         }
         let Some(DeferredMessage { conn, text, parse, principal, is_charged }) = self.deferred.pop_front() else {
@@ -130,9 +123,12 @@ impl Relay {
                 let Refusal { code, detail, .. } = event_too_large(self.ingest.event_bytes_max());
                 self.metrics.rejected.increment(code.into());
                 let error = message::event_error(Some(event.id()), code, &detail);
-                refuse(&mut self.reader, out.outbox(), conn, code, &error);
+                return self.refuse(out.outbox(), conn, code, error);
             }
             Ok(event) if event.scope() == Scope::Command => {
+                if self.windows.has_pending(conn) {
+                    return self.hold(conn, text);
+                }
                 self.parties.settle(conn);
                 let mut batch = Batch::default();
                 batch.push(event);
@@ -141,7 +137,7 @@ impl Relay {
             Ok(event) if principal.is_some_and(|principal| !ActivityGrants::of(principal).may_publish(&event)) => {
                 let error = message::event_error(Some(event.id()), Code::NotGranted, NO_PUBLISH);
                 self.metrics.rejected.increment(Code::NotGranted.into());
-                refuse(&mut self.reader, out.outbox(), conn, Code::NotGranted, &error);
+                return self.refuse(out.outbox(), conn, Code::NotGranted, error);
             }
             Ok(event) => {
                 if self.parties.settle(conn) {
@@ -176,7 +172,7 @@ impl Relay {
             Err(fault) => {
                 let (code, error) = invalid_message(&fault, text, sliced.is_none());
                 self.metrics.rejected.increment(code.into());
-                refuse(&mut self.reader, out.outbox(), conn, code, &error);
+                return self.refuse(out.outbox(), conn, code, error);
             }
         }
         match self.parties.get(conn) {
@@ -231,7 +227,8 @@ impl Relay {
                 "the token does not have permission to send this command"
             };
             let error = message::event_error(Some(event.id()), Code::Unauthorized, detail);
-            refuse(&mut self.reader, out, conn, Code::Unauthorized, &error);
+            // No reply is pending before a command, so this one cannot fill the window.
+            let _continues = self.refuse(out, conn, Code::Unauthorized, error);
             return;
         }
         let owner = self.shared.owners.owner_of(event.session().unwrap_or_default());
@@ -255,7 +252,8 @@ impl Relay {
         }
     }
 
-    /// Handles a frame that is not an event. Returns [`Flow::Park`] if the connection moves to another core first.
+    /// Handles a frame that is not an event. Returns [`Flow::Park`] if the connection moves to another core first, or
+    /// waits for its pending replies.
     fn handle_request(
         &mut self,
         out: &mut dyn Post<RelayMail>,
@@ -272,13 +270,11 @@ impl Relay {
             FrameRequest::Nothing => {}
             // A pong after events confirms that they are buffered and that the resulting evictions are done.
             FrameRequest::Pong(pong) if self.parties.take_published(conn) => {
-                self.parties.await_answer(conn);
-                self.ingest.reply_after_websocket_events(conn, pong);
+                return self.reply_after_events(out.outbox(), conn, pong);
             }
-            FrameRequest::Refused(code, error) => refuse(&mut self.reader, out.outbox(), conn, code, &error),
-            FrameRequest::Pong(pong) => {
-                self.reader.push_frame(out.outbox(), conn, &pong);
-            }
+            FrameRequest::Refused(code, error) => return self.refuse(out.outbox(), conn, code, error),
+            FrameRequest::Pong(pong) => return self.reply_in_order(out.outbox(), conn, pong),
+            _ if self.windows.has_pending(conn) => return self.hold(conn, text),
             FrameRequest::Subscribe(spec) => {
                 if self.parties.settle(conn)
                     && self.affinity.move_home(out.outbox(), conn, self.subscription_home(&spec), Some(text))
@@ -312,21 +308,29 @@ impl Relay {
         Flow::Continue
     }
 
+    fn refuse(&mut self, out: &mut dyn Outbox, conn: ConnId, code: Code, error: Vec<u8>) -> Flow {
+        debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "WebSocket message refused");
+        self.reply_in_order(out, conn, error)
+    }
+
+    fn deferred_message(&self, conn: ConnId, text: Vec<u8>) -> DeferredMessage {
+        let principal = self.principals.get(conn).cloned();
+        DeferredMessage { conn, text, parse: SlicedParse::default(), principal, is_charged: false }
+    }
+
+    /// Holds back a message, and its connection, until the pending replies have been sent.
+    #[cold]
+    fn hold(&mut self, conn: ConnId, text: &[u8]) -> Flow {
+        self.windows.hold(conn, self.deferred_message(conn, text.to_vec()));
+        Flow::Park
+    }
+
     /// Holds back a permitted event, and its connection, until the principal's rate allows the event.
     #[cold]
     fn throttle(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
         if self.parties.get(conn).is_some() {
-            let principal = self.principals.get(conn).cloned();
-            self.throttled.insert(
-                conn,
-                DeferredMessage {
-                    conn,
-                    text: text.to_vec(),
-                    parse: SlicedParse::default(),
-                    principal,
-                    is_charged: true,
-                },
-            );
+            self.throttled
+                .insert(conn, DeferredMessage { is_charged: true, ..self.deferred_message(conn, text.to_vec()) });
             out.arm(conn, until);
         } else {
             self.report_unpublished(conn);
@@ -357,11 +361,6 @@ fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>,
     } else {
         info!(%conn, principal, command, session, id, allowed, "command received");
     }
-}
-
-fn refuse(reader: &mut Reader, out: &mut dyn Outbox, conn: ConnId, code: Code, error: &[u8]) {
-    debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "WebSocket message refused");
-    reader.push_frame(out, conn, error);
 }
 
 /// Sends the error for an invalid or missing hello, and closes the connection (§6.1).
