@@ -108,6 +108,8 @@ pub fn scan(text: &[u8]) -> Result<Document<'_>, JsonFault> {
 ///
 /// # Errors
 /// As for [`scan()`]. `on_member` may already have been called.
+// A real call adds 3 % to the instructions for a large event, and the compiler does not inline it reliably.
+#[inline(always)]
 pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Document<'_>, JsonFault> {
     if u32::try_from(text.len()).is_err() {
         return Err(JsonFault { kind: JsonFaultKind::TooLong, at: u32::MAX as usize });
