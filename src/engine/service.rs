@@ -10,6 +10,7 @@
 //! The module documentation in `protocol/mod.rs` lists the rules of this interface and the tests that check them. For a
 //! small example, see `Demo` in `tests/engine/service.rs`.
 
+pub(crate) mod audience;
 mod lane;
 
 use std::any::Any;
@@ -683,6 +684,9 @@ pub trait Outbox {
     /// service chooses. Returns [`Pushed::Full`] if the queue would exceed the limit that `room` selects. An empty
     /// queue accepts a message of any size.
     fn push_run(&mut self, conn: ConnId, run: Run, room: Room, mark: u64) -> Pushed;
+    /// Says how many of this core's consumers get the events that are pushed from now on. The engine shares its writes
+    /// between small and large audiences. Set it back to 1 afterwards.
+    fn set_audience(&mut self, _consumers: usize) {}
     /// Exempts a run from the write delay. A push that includes the run is written at once, with the bytes before it.
     fn mark_urgent(&mut self, _run: Run) {}
     /// Lets consumers that are pushed the same runs share a compressor. The marks of those pushes must be offsets in

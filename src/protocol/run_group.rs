@@ -14,6 +14,7 @@ use std::ops::Range;
 use smallvec::SmallVec;
 
 use crate::base::footprint;
+use crate::engine::service::audience::with_audience;
 use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::Room;
 
@@ -78,11 +79,13 @@ pub struct RunGroup<K> {
     compression: Option<(u32, u32)>,
     /// The number of members, from the first on, that have been reported to the engine for compression.
     reported: u32,
+    /// The consumers of the first pending frame, including those outside the group, or 0 if there are only members.
+    audience: usize,
 }
 
 impl<K> Default for RunGroup<K> {
     fn default() -> Self {
-        Self { members: Vec::new(), pieces: Vec::new(), bytes: 0, compression: None, reported: 0 }
+        Self { members: Vec::new(), pieces: Vec::new(), bytes: 0, compression: None, reported: 0, audience: 0 }
     }
 }
 
@@ -138,6 +141,11 @@ impl<K: Copy> RunGroup<K> {
         start..self.bytes
     }
 
+    /// Records how many of the core's consumers, in any group, get the first pending frame.
+    pub(crate) fn set_audience(&mut self, consumers: usize) {
+        self.audience = consumers;
+    }
+
     /// Pushes the pending frames to all members.
     ///
     /// Frames are first pushed merged, without using a write queue's reserve. A member that cannot take them that way
@@ -153,21 +161,24 @@ impl<K: Copy> RunGroup<K> {
         }
         // Count the frames not queued, so that a member that takes everything costs no bookkeeping.
         let (mut missed, mut behind) = (0, Vec::new());
-        for &member in &self.members {
-            for &Joined { run, first, end } in joined {
-                match out.push_run(member.conn, run, Room::Unreserved, end) {
-                    Pushed::Queued => {}
-                    Pushed::Full => {
-                        behind.push(FullMember { member, first });
-                        break;
-                    }
-                    Pushed::Gone | Pushed::NotOpen | Pushed::Stale => {
-                        missed += pieces.len() - first;
-                        break;
+        let audience = std::mem::take(&mut self.audience).max(self.members.len());
+        with_audience(out, audience, |out| {
+            for &member in &self.members {
+                for &Joined { run, first, end } in joined {
+                    match out.push_run(member.conn, run, Room::Unreserved, end) {
+                        Pushed::Queued => {}
+                        Pushed::Full => {
+                            behind.push(FullMember { member, first });
+                            break;
+                        }
+                        Pushed::Gone | Pushed::NotOpen | Pushed::Stale => {
+                            missed += pieces.len() - first;
+                            break;
+                        }
                     }
                 }
             }
-        }
+        });
         behind.retain_mut(|FullMember { member, first }| {
             while let Some(piece) = pieces.get(*first) {
                 match out.push_run(member.conn, piece.run, piece.room, piece.end) {

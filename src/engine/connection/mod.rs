@@ -28,6 +28,7 @@ use crate::engine::connection::upload::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::receive_buffer::ReceiveBuffer;
 use crate::engine::service::Group;
+use crate::engine::service::audience::Audience;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
 use crate::limits::{Limits, RECEIVE_BYTES_FREE};
@@ -46,6 +47,8 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) leftover: Option<Box<Leftover>>,
     pub(in crate::engine) timers: Timers,
     pub(in crate::engine) membership: Membership,
+    /// The audience of the push that last found the queue empty. It selects the flush list.
+    pub(in crate::engine) audience: Audience,
     /// When the socket last accepted data, or data was added to an empty queue.
     pub(in crate::engine) progress_at: Now,
     /// When a push last found the queue empty, or was held back by the write delay.
@@ -133,6 +136,7 @@ impl Connection {
             leftover: None,
             timers: Timers::new(),
             membership: Membership::default(),
+            audience: Audience::default(),
             progress_at: now,
             behind_since: now,
             receiving_bytes: 0,

@@ -77,6 +77,7 @@ impl Connections {
             return Pushed::Stale;
         }
         conn.delayed_bytes = bytes as u32;
+        conn.audience = self.audience;
         (conn.progress_at, conn.behind_since) = (now, now);
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
             protocol.on_pushed(now);

@@ -1,5 +1,5 @@
-//! Schedules socket writes: responses first, then consumers in FIFO order, within a budget. `output.rs` makes the
-//! calls.
+//! Schedules socket writes: responses first, then consumers from the smallest [`Audience`] to the largest, which share
+//! a budget (`flush/budget.rs`). Each list is FIFO. `output.rs` makes the calls.
 //!
 //! - That order decides who gets the budget. With io_uring, small writes are submitted together, so a consumer's large
 //!   write can reach its socket before a small response of the same flush.
@@ -9,6 +9,7 @@
 //! - After a short write, a socket is not written again until its next writable event.
 
 pub(in crate::engine) mod batch;
+mod budget;
 mod compressed;
 mod rationed;
 
@@ -18,29 +19,21 @@ use std::time::Duration;
 use tracing::debug;
 
 use self::batch::SendBatch;
+use self::budget::{BYTES_MAX, CALLS_MAX, FlushBudget};
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
+use crate::engine::service::audience::Audience;
 use crate::engine::service::{ConnId, Ending};
 use crate::ops::metrics::{Label as _, LaggingOver};
 
-/// Write calls per flush: about a millisecond.
-const CALLS_MAX: usize = 256;
-/// Bytes per flush: about a millisecond.
-const BYTES_MAX: usize = 8 << 20;
 /// Once a connection has written this many bytes, it waits for the next flush.
 const FAIR_BYTES_MAX: usize = 1 << 20;
 
 /// How often the metric of lagging consumers is updated.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-
-#[derive(Debug)]
-struct FlushBudget {
-    calls: usize,
-    bytes: usize,
-}
 
 impl Connections {
     /// Writes queued output within the budget. Small writes go through `batch` if there is one.
@@ -60,14 +53,42 @@ impl Connections {
                 flush.write_compressed(&mut conn, None);
             }
         }
-        self.latency.begin_flush(resources.clock.precise(), consumers);
-        let mut nth = 0;
-        while nth < answers + consumers && flush.has_budget() {
-            let next = if nth < answers { self.lists.next_answer() } else { self.lists.next_consumer() };
-            let next = next.filter(|&id| !self.write_rationed(id, resources, &mut flush));
+        if answers > 0 {
+            self.flush_list(None, answers, resources, &mut flush, batch.as_deref_mut());
+        }
+        for (index, audience) in Audience::ALL.into_iter().enumerate() {
+            let waiting = consumers[index];
+            if waiting == 0 {
+                continue;
+            }
+            self.latency[index].begin_flush(resources.clock.precise(), waiting);
+            let written = flush.share(&consumers[index + 1..], |flush| {
+                self.flush_list(Some(audience), waiting, resources, flush, batch.as_deref_mut())
+            });
+            self.latency[index].end_flush(written);
+        }
+        if let Some(batch) = batch {
+            batch.submit(self, resources);
+        }
+    }
+
+    /// Writes up to `waiting` consumers of an audience or, without one, HTTP connections. Returns how many it visited.
+    #[inline(always)]
+    fn flush_list(
+        &mut self,
+        audience: Option<Audience>,
+        waiting: usize,
+        resources: &mut CoreResources,
+        flush: &mut FlushBudget,
+        mut batch: Option<&mut SendBatch>,
+    ) -> usize {
+        let mut visited = 0;
+        while visited < waiting && flush.has_budget() {
+            let next = self.lists.next_flush(audience);
+            let next = next.filter(|&id| !self.write_rationed(id, resources, flush));
             if let Some(mut conn) = next.and_then(|id| self.find(id, resources)) {
                 if conn.compression.is_some() {
-                    flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| nth >= answers));
+                    flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| audience.is_some()));
                     if let Some(batch) = batch.as_mut().filter(|batch| batch.is_full()) {
                         batch.submit(self, resources);
                     }
@@ -83,12 +104,9 @@ impl Connections {
                     flush.write(&mut conn);
                 }
             }
-            nth += 1;
+            visited += 1;
         }
-        if let Some(batch) = batch {
-            batch.submit(self, resources);
-        }
-        self.latency.end_flush(nth.saturating_sub(answers));
+        visited
     }
 
     /// Makes at most one write call for one connection.
@@ -122,7 +140,9 @@ impl Connections {
 
     /// Records the delivery latency of the consumers that were written in this iteration.
     pub(in crate::engine) fn record_latency(&mut self, now: Duration, resources: &CoreResources) {
-        self.latency.end_turn(now, &resources.metrics.delivery_seconds);
+        for latency in &mut self.latency {
+            latency.end_turn(now, &resources.metrics.delivery_seconds);
+        }
     }
 
     /// Periodically updates the metric of lagging consumers, and removes stale entries from their list.
@@ -151,10 +171,6 @@ impl Connections {
 }
 
 impl FlushBudget {
-    const fn has_budget(&self) -> bool {
-        self.calls > 0 && self.bytes > 0
-    }
-
     /// Takes a connection off its flush list and writes its queue.
     fn write(&mut self, of: &mut ConnectionMut<'_>) {
         let (conn, resources) = (&mut *of.conn, &mut *of.resources);

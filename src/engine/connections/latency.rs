@@ -1,4 +1,4 @@
-//! Measures how long consumers wait on the flush list, for the `delivery_seconds` metric.
+//! Measures how long consumers wait on one flush list, for the `delivery_seconds` metric.
 //!
 //! The list is FIFO, so it is enough to count how many consumers joined in each iteration. Nothing is stored per
 //! consumer. Time spent waiting for a full socket is not included; the `lagging` metric covers that.

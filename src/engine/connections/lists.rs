@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use crate::base::slab::Slab;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, ProtocolState};
+use crate::engine::service::audience::Audience;
 use crate::engine::service::{ConnId, CoreId};
 
 /// A move that the service has asked for in this iteration.
@@ -36,8 +37,8 @@ pub(in crate::engine) struct WorkLists {
     moves: VecDeque<RequestedMove>,
     /// HTTP connections with queued output. These are written first.
     answers: VecDeque<ConnId>,
-    /// SSE streams and WebSockets with queued output.
-    consumers: VecDeque<ConnId>,
+    /// SSE streams and WebSockets with queued output, by audience.
+    consumers: [VecDeque<ConnId>; Audience::ALL.len()],
     /// Connections whose replay or response waits for the compression budget.
     compressing: VecDeque<ConnId>,
     /// Connections with queued output and a full socket.
@@ -55,7 +56,8 @@ pub(in crate::engine) struct WorkLists {
 impl WorkLists {
     /// Returns whether there is work that no readiness event will announce.
     pub(in crate::engine) fn has_work(&self) -> bool {
-        self.inputs() != (0, 0) || self.flushes() != (0, 0) || !self.compressing.is_empty() || !self.closing.is_empty()
+        let has_output = !self.answers.is_empty() || self.consumers.iter().any(|list| !list.is_empty());
+        self.inputs() != (0, 0) || has_output || !self.compressing.is_empty() || !self.closing.is_empty()
     }
 
     // ── input ──
@@ -118,24 +120,22 @@ impl WorkLists {
         if conn.flags.writable && conn.membership.join(OnList::Flush) {
             match conn.protocol {
                 ProtocolState::Http(_) => self.answers.push_back(id),
-                ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => self.consumers.push_back(id),
+                ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => {
+                    self.consumers[conn.audience as usize].push_back(id)
+                }
             }
         }
     }
 
-    /// Returns how many HTTP connections and how many consumers wait for a flush.
-    pub(super) fn flushes(&self) -> (usize, usize) {
-        (self.answers.len(), self.consumers.len())
+    /// Returns how many HTTP connections and how many consumers of each audience wait for a flush.
+    pub(super) fn flushes(&self) -> (usize, [usize; Audience::ALL.len()]) {
+        (self.answers.len(), self.consumers.each_ref().map(VecDeque::len))
     }
 
-    /// Pops the next HTTP connection to write. The caller clears its membership.
-    pub(super) fn next_answer(&mut self) -> Option<ConnId> {
-        self.answers.pop_front()
-    }
-
-    /// Pops the next consumer to write. The caller clears its membership.
-    pub(super) fn next_consumer(&mut self) -> Option<ConnId> {
-        self.consumers.pop_front()
+    /// Pops the next consumer of an audience or, without one, the next HTTP connection. The caller clears its
+    /// membership.
+    pub(super) fn next_flush(&mut self, audience: Option<Audience>) -> Option<ConnId> {
+        audience.map_or(&mut self.answers, |audience| &mut self.consumers[audience as usize]).pop_front()
     }
 
     /// Puts a connection that has left its flush list on the list of those that wait for the compressor.
@@ -171,12 +171,12 @@ impl WorkLists {
 
     /// Returns the connections on all flush lists.
     pub(super) fn flushing(&self) -> impl Iterator<Item = &ConnId> {
-        self.answers.iter().chain(&self.consumers).chain(&self.compressing)
+        self.answers.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
     }
 
     /// Returns the consumers that may have a backlog.
     pub(super) fn behind(&self) -> impl Iterator<Item = &ConnId> {
-        self.lagging.iter().chain(&self.consumers).chain(&self.compressing)
+        self.lagging.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
     }
 
     #[cold]

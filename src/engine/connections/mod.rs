@@ -38,6 +38,7 @@ use crate::engine::connections::lists::WorkLists;
 use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
 use crate::engine::connections::socket_scan::SocketScan;
 use crate::engine::service::ConnId;
+use crate::engine::service::audience::Audience;
 use crate::engine::write_queue::WriteQueue;
 
 #[derive(Debug)]
@@ -45,7 +46,9 @@ pub(in crate::engine) struct Connections {
     all: Slab<ConnId, Connection>,
     lists: WorkLists,
     held: HeldWrites,
-    latency: FlushLatency,
+    /// The audience of the pushes that the service is making.
+    audience: Audience,
+    latency: [FlushLatency; Audience::ALL.len()],
     scan: SocketScan,
     /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
@@ -62,8 +65,8 @@ pub(in crate::engine) struct ConnectionMut<'a> {
 
 impl Connections {
     pub(in crate::engine) fn new() -> Self {
-        let (lists, held, latency) = (WorkLists::default(), HeldWrites::default(), FlushLatency::default());
-        Self { all: Slab::new(), lists, held, latency, scan: SocketScan::default(), lagging_at: None }
+        let (lists, held, audience, latency) = Default::default();
+        Self { all: Slab::new(), lists, held, audience, latency, scan: SocketScan::default(), lagging_at: None }
     }
 
     pub(in crate::engine) fn insert(&mut self, conn: Connection, resources: &mut CoreResources) -> ConnId {

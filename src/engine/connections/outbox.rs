@@ -16,6 +16,7 @@ use crate::engine::connections::pacing;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
+use crate::engine::service::audience::Audience;
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed, Response, Run,
     SendLane, Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
@@ -255,6 +256,10 @@ impl<M: Mail> Outbox for Context<M> {
             return self.connections.push_delayed(&mut self.resources, conn, run, room, mark);
         }
         self.connections.push(&mut self.resources, conn, run, Some(room), mark)
+    }
+
+    fn set_audience(&mut self, consumers: usize) {
+        self.connections.audience = Audience::of(consumers);
     }
 
     fn mark_urgent(&mut self, run: Run) {

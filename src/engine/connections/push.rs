@@ -34,6 +34,7 @@ impl Connections {
         if conn.queue.is_empty() {
             conn.progress_at = now;
             conn.behind_since = now;
+            conn.audience = self.audience;
         }
         if !conn.queue.push(resources.output.blocks(), run, mark) {
             return Pushed::Stale;

@@ -1,4 +1,4 @@
-//! Lets a WebSocket keep publishing while its pongs wait for earlier events to be buffered (protocol §6.7).
+//! Lets a WebSocket keep publishing while its pongs wait for earlier events to be buffered (protocol §6.5).
 //!
 //! While a connection has pending replies, its messages are handled as follows:
 //!

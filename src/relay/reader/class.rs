@@ -261,6 +261,21 @@ impl Classes {
         }
     }
 
+    /// Returns a position for [`Classes::set_audience`].
+    pub(super) fn unflushed_count(&self) -> usize {
+        self.unflushed.len()
+    }
+
+    /// Records an event's number of consumers for the classes that have got their first pending frame `since` a
+    /// position.
+    pub(super) fn set_audience(&mut self, since: usize, consumers: usize) {
+        for id in self.unflushed.iter().skip(since) {
+            if let Some(class) = self.slab.get_mut(*id) {
+                class.group.set_audience(consumers);
+            }
+        }
+    }
+
     /// Returns the next class that had pending frames. They may have been pushed since.
     pub fn take_unflushed(&mut self) -> Option<ClassId> {
         self.unflushed.pop()

@@ -300,6 +300,11 @@ impl Consumers {
         self.classes.add(class, run, room, at);
     }
 
+    /// See [`Classes::set_audience`].
+    pub(super) fn set_audience(&mut self, since: usize, consumers: usize) {
+        self.classes.set_audience(since, consumers);
+    }
+
     /// Queues the pending frames of all classes, and any cursor frames that are due.
     pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
         if !self.owed_cursors.is_empty() {

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use crate::engine::service::audience::{Audience, with_audience};
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::limits::Room;
 use crate::protocol::binding::Binding;
@@ -48,12 +49,14 @@ pub struct LiveDelivery {
     core: CoreId,
     candidates: Vec<ClassId>,
     hits: Vec<IndividualMatch>,
+    /// The members of the classes that match the event.
+    members: usize,
 }
 
 impl LiveDelivery {
     #[must_use]
     pub fn new(core: CoreId) -> Self {
-        Self { core, candidates: Vec::new(), hits: Vec::new() }
+        Self { core, candidates: Vec::new(), hits: Vec::new(), members: 0 }
     }
 
     /// Continues delivering a batch of live events, within the budget `slice`.
@@ -83,12 +86,21 @@ impl LiveDelivery {
                 consumers.cursor_mut().advance(arrived.0, arrived.1);
             }
             self.hits.clear();
+            self.members = 0;
+            let unflushed = consumers.classes().unflushed_count();
             for &id in &candidates {
                 slice.spend(self.match_class(out, consumers, frames, id, &event, arrived, except));
             }
+            // A crowd may consist of many small classes, because its filters or tokens differ.
+            let audience = self.members + self.hits.len();
+            if Audience::of(audience) != Audience::Small {
+                consumers.set_audience(unflushed, audience);
+            }
             if !self.hits.is_empty() {
                 let note = fanout.notes.get(index).copied().unwrap_or_default();
-                self.deliver_hits(out, consumers, frames, &event, note, origin(&event, arrived));
+                with_audience(out, audience, |out| {
+                    self.deliver_hits(out, consumers, frames, &event, note, origin(&event, arrived));
+                });
             }
             if let Some(target) = except {
                 // The target may have fallen behind since it was sent the command.
@@ -148,6 +160,7 @@ impl LiveDelivery {
         if members.is_empty() {
             return individuals;
         }
+        self.members += members.len();
         if let Some(except) = except {
             let looked_at = individuals + members.len();
             if members.iter().any(|member| member.conn == except) {
@@ -275,17 +288,24 @@ fn deliver_except(
     let members: Vec<_> = class.members().iter().copied().filter(|member| member.conn != except).collect();
     consumers.flush_class(out, id);
     let run = frames.run(out, event, binding, ceiling);
-    for GroupMember { conn, key } in members {
-        // Commands have no position, so they can bypass the class's log and offset.
-        let is_queued = match origin.filter(|_| cursors.is_some()) {
-            Some(arrived) => {
-                consumers.deliver_or_postpone(out, conn, (run, room_for(event)), arrived, std::iter::once(key), None)
+    with_audience(out, members.len(), |out| {
+        for GroupMember { conn, key } in members {
+            // Commands have no position, so they can bypass the class's log and offset.
+            let is_queued = match origin.filter(|_| cursors.is_some()) {
+                Some(arrived) => consumers.deliver_or_postpone(
+                    out,
+                    conn,
+                    (run, room_for(event)),
+                    arrived,
+                    std::iter::once(key),
+                    None,
+                ),
+                None => consumers.deliver(out, conn, run, room_for(event), std::iter::empty(), None),
+            };
+            if !is_queued {
+                // A consumer that is behind or has a pending `dropped` notice cannot stay a member.
+                consumers.update_first_membership(out, conn);
             }
-            None => consumers.deliver(out, conn, run, room_for(event), std::iter::empty(), None),
-        };
-        if !is_queued {
-            // A consumer that is behind or has a pending `dropped` notice cannot stay a member.
-            consumers.update_first_membership(out, conn);
         }
-    }
+    });
 }

@@ -1,0 +1,78 @@
+//! The budget of one flush, and how the audiences share it.
+//!
+//! Every audience with waiting consumers may use an equal share, plus what the others do not need. A quiet session is
+//! therefore written in the next flush, however large a crowd waits, and many small sessions cannot starve the crowd.
+
+/// Write calls per flush: about a millisecond.
+pub(super) const CALLS_MAX: usize = 256;
+/// Bytes per flush: about a millisecond.
+pub(super) const BYTES_MAX: usize = 8 << 20;
+
+#[derive(Debug)]
+pub(super) struct FlushBudget {
+    pub(super) calls: usize,
+    pub(super) bytes: usize,
+}
+
+impl FlushBudget {
+    pub(super) const fn has_budget(&self) -> bool {
+        self.calls > 0 && self.bytes > 0
+    }
+
+    /// Lets `write` spend one audience's share. `later` counts the waiting consumers of each audience after it.
+    #[inline]
+    pub(super) fn share<R>(&mut self, later: &[usize], write: impl FnOnce(&mut Self) -> R) -> R {
+        let rivals = later.iter().filter(|waiting| **waiting > 0).count();
+        let reserve = if rivals == 0 { Self { calls: 0, bytes: 0 } } else { self.reserve(later, rivals) };
+        self.calls -= reserve.calls;
+        self.bytes -= reserve.bytes;
+        let result = write(self);
+        self.calls += reserve.calls;
+        self.bytes += reserve.bytes;
+        result
+    }
+
+    /// Returns the shares of the `later` audiences, of which `rivals` have waiting consumers.
+    fn reserve(&self, later: &[usize], rivals: usize) -> Self {
+        let calls_each = self.calls / (rivals + 1);
+        let bytes_each = self.bytes / (rivals + 1);
+        Self { calls: later.iter().map(|waiting| calls_each.min(*waiting)).sum(), bytes: bytes_each * rivals }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many consumers of each audience one flush writes, if each write has `bytes` bytes.
+    fn written(waiting: [usize; 3], bytes: usize) -> [usize; 3] {
+        let mut budget = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
+        let mut written = [0; 3];
+        for index in 0..3 {
+            budget.share(&waiting[index + 1..], |budget| {
+                while written[index] < waiting[index] && budget.has_budget() {
+                    budget.calls -= 1;
+                    budget.bytes = budget.bytes.saturating_sub(bytes);
+                    written[index] += 1;
+                }
+            });
+        }
+        written
+    }
+
+    #[test]
+    fn an_audience_gets_the_calls_that_the_others_do_not_need() {
+        assert_eq!(written([10_000, 0, 0], 500), [256, 0, 0]);
+        assert_eq!(written([0, 0, 10_000], 500), [0, 0, 256]);
+        assert_eq!(written([1, 20, 10_000], 500), [1, 20, 235]);
+        assert_eq!(written([10_000, 20, 1], 500), [235, 20, 1]);
+    }
+
+    #[test]
+    fn busy_audiences_share_the_calls_and_the_bytes_equally() {
+        assert_eq!(written([10_000, 0, 300], 500), [128, 0, 128]);
+        assert_eq!(written([10_000; 3], 500), [86, 85, 85]);
+        assert_eq!(written([10_000, 0, 300], 1 << 20), [4, 0, 4]);
+        assert_eq!(written([10_000; 3], 2 * BYTES_MAX), [1, 1, 1]);
+    }
+}

@@ -1,0 +1,40 @@
+//! Classifies deliveries by how many consumers get the same event, so that a crowd does not delay other connections.
+
+use super::Outbox;
+
+/// How many of a core's consumers get the same event. Each size has a flush list, and a share of every flush.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// Also replies, commands and replays.
+    #[default]
+    Small,
+    /// Small enough for one flush.
+    Medium,
+    Large,
+}
+
+impl Audience {
+    /// All sizes, in the order in which they are written.
+    pub(crate) const ALL: [Self; 3] = [Self::Small, Self::Medium, Self::Large];
+
+    pub(crate) const fn of(consumers: usize) -> Self {
+        match consumers {
+            0..=16 => Self::Small,
+            17..=256 => Self::Medium,
+            _ => Self::Large,
+        }
+    }
+}
+
+/// Runs `push`, which queues an event that has this many `consumers` on the core.
+#[inline]
+pub(crate) fn with_audience(out: &mut dyn Outbox, consumers: usize, push: impl FnOnce(&mut dyn Outbox)) {
+    let is_default = Audience::of(consumers) == Audience::default();
+    if !is_default {
+        out.set_audience(consumers);
+    }
+    push(out);
+    if !is_default {
+        out.set_audience(1);
+    }
+}
