@@ -29,6 +29,8 @@ mod cores;
 mod cursor;
 mod drain;
 mod embedded;
+#[cfg(target_os = "linux")]
+mod fair_writes;
 mod filters;
 mod gzip;
 mod history;
@@ -70,4 +72,5 @@ mod tls;
 mod turns;
 mod websocket;
 mod websocket_messages;
+mod window;
 mod write_delay;

@@ -12,6 +12,7 @@ mod isolation;
 mod replay;
 mod scale;
 mod slices;
+mod window;
 mod world;
 
 use std::fmt::Write;

@@ -1,0 +1,90 @@
+//! A crowd of consumers does not delay other connections.
+//!
+//! epoll reports sockets in the order in which they became readable, which shows the order of the relay's writes.
+
+use std::os::fd::{AsRawFd, RawFd};
+use std::time::Duration;
+
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Poll, Token};
+
+use crate::support::*;
+
+const CROWD: &str = r#"{"session":"crowd"}"#;
+const QUIET: &str = r#"{"session":"quiet"}"#;
+
+fn one_core() -> Relay {
+    Relay::start(|options| _ = options.token("sesame").env("AEP_CORES", 1))
+}
+
+fn descriptors(clients: &[Ws]) -> Vec<RawFd> {
+    clients.iter().map(|client| client.stream().as_raw_fd()).collect()
+}
+
+/// Checks that `act` makes the relay write to everyone, and to all `neighbours` before half of the `crowd`.
+#[track_caller]
+fn expect_neighbours_first(neighbours: &[Ws], crowd: &[Ws], act: impl FnOnce()) {
+    let sockets = [descriptors(neighbours), descriptors(crowd)].concat();
+    let mut poll = Poll::new().unwrap();
+    for (index, socket) in sockets.iter().enumerate() {
+        poll.registry().register(&mut SourceFd(socket), Token(index), Interest::READABLE).unwrap();
+    }
+    act();
+    let mut events = Events::with_capacity(sockets.len());
+    let mut order = Vec::new();
+    wait_until("every client receives something", || {
+        poll.poll(&mut events, Some(Duration::ZERO)).unwrap();
+        for Token(index) in events.iter().map(|event| event.token()) {
+            poll.registry().deregister(&mut SourceFd(&sockets[index])).unwrap();
+            order.push(index);
+        }
+        order.len() == sockets.len()
+    });
+    let last = order.iter().rposition(|index| *index < neighbours.len()).unwrap();
+    assert!(last < neighbours.len() + crowd.len() / 2, "a neighbour waited for {last} writes");
+}
+
+/// Publishes an event for the crowd and one for the quiet session in one request, in both orders.
+fn check_quiet_session(watchers: usize, crowd: usize, join_crowd: fn(&Relay, usize) -> Ws) {
+    for sessions in [["crowd", "quiet"], ["quiet", "crowd"]] {
+        let relay = one_core();
+        let crowd: Vec<_> = (0..crowd).map(|index| join_crowd(&relay, index)).collect();
+        let watchers: Vec<_> = (0..watchers).map(|_| Ws::consumer(&relay, QUIET)).collect();
+        expect_neighbours_first(&watchers, &crowd, || relay.publish(&sessions.map(|name| event(name, 1).build())));
+    }
+}
+
+#[test]
+fn one_watcher_is_written_before_a_crowd() {
+    check_quiet_session(1, 50, |relay, _| Ws::consumer(relay, CROWD));
+}
+
+#[test]
+#[ignore = "slow"]
+fn twenty_watchers_are_written_before_hundreds() {
+    check_quiet_session(20, 300, |relay, _| Ws::consumer(relay, CROWD));
+}
+
+#[test]
+fn consumers_with_different_filters_form_one_crowd() {
+    check_quiet_session(1, 50, |relay, index| Ws::consumer(relay, &format!(r#"{{"session":["crowd","{index}"]}}"#)));
+}
+
+#[test]
+fn consumers_with_several_subscriptions_form_one_crowd() {
+    check_quiet_session(1, 50, |relay, _| {
+        let mut consumer = Ws::consumer(relay, CROWD);
+        consumer.subscribe("other", r#""filter":{"session":"other"}"#);
+        consumer
+    });
+}
+
+#[test]
+fn a_pong_is_written_before_the_crowd_that_gets_its_event() {
+    let relay = one_core();
+    let crowd: Vec<_> = (0..50).map(|_| Ws::consumer(&relay, CROWD)).collect();
+    let agent = [Ws::hello(&relay, "emitter", "agent")];
+    let messages = [event("crowd", 1).build(), r#"{"type":"ping","t":1}"#.to_owned()];
+    let frames = messages.map(|message| frame_bytes(true, opcode::TEXT, message.as_bytes())).concat();
+    expect_neighbours_first(&agent, &crowd, || std::io::Write::write_all(&mut agent[0].stream(), &frames).unwrap());
+}
