@@ -257,14 +257,22 @@ impl Streams {
 
     /// Moves this iteration's live text to the streams' write queues.
     pub fn settle_all(&mut self, out: &mut dyn Outbox) {
+        // Each subscriber has a session of its own, so a broadcast arrives here as text for many sessions at once.
+        let audience = self.fresh.len();
         while let Some(address) = self.fresh.pop() {
-            self.settle(out, address);
+            self.settle_among(out, address, audience);
         }
     }
 
     fn settle(&mut self, out: &mut dyn Outbox, address: SessionAddress) {
+        self.settle_among(out, address, 1);
+    }
+
+    /// Queues the live text of a session that is one of `audience` with new text.
+    fn settle_among(&mut self, out: &mut dyn Outbox, address: SessionAddress, audience: usize) {
         let Some(local) = self.by_session.get_mut(&address) else { return };
         for group in local.groups.iter_mut().filter(|group| !group.is_settled()) {
+            group.set_audience(audience);
             let settled = group.settle(out);
             group.recycle(settled.pieces);
             for behind in settled.behind {
