@@ -41,7 +41,7 @@ class Result:
 
 
 WORKLOADS = [
-    Workload("Broadcast: 1,000 consumers receive every event", "--consumers 1000 --publishers 32",
+    Workload("Broadcast: one publisher to 1,000 consumers", "--consumers 1000 --publishers 1",
              (25, 50, 100, 200, 400, 800, 1600, 3200)),
     Workload("Fleet: 5,000 sessions with one consumer each",
              "--consumers 5000 --sessions 5000 --filter one --publishers 200",
