@@ -1,6 +1,7 @@
 // The least that Bun can do for a fan-out: `server.publish` of each posted line to every WebSocket, without parsing it.
 // For a fleet, a WebSocket at /publish sends events. Each is parsed and published to its session's topic, to which a
-// consumer subscribes with its `filter` parameter. Once a consumer has connected without a filter, all are broadcast.
+// consumer subscribes with its `filter` parameter. Once a consumer has connected without a filter, the events of
+// sessions that have no subscriber are broadcast.
 // Usage: [COMPRESSOR=shared|dedicated] bun bun.mjs PORT [CERT KEY]
 // `shared` compresses each message without history. `dedicated` keeps a deflate stream for each connection.
 import { argv, env, file, serve } from "bun";
@@ -43,7 +44,8 @@ const listener = serve({
     message(socket, text) {
       const message = JSON.parse(text.toString());
       if (message.type === "ping") socket.send('{"type":"pong","t":0}');
-      else listener.publish(broadcasts ? "load" : message.session, text);
+      else if (broadcasts && listener.subscriberCount(message.session) === 0) listener.publish("load", text);
+      else listener.publish(message.session, text);
     },
   },
 });
