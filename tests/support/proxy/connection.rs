@@ -8,13 +8,13 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockRef, Socket, Type};
 
 use super::faults::Faults;
 
 const READ_BYTES: usize = 64 << 10;
 
-type Reader = BufReader<Take<TcpStream>>;
+type Reader = BufReader<Take<Source>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
@@ -22,18 +22,55 @@ pub enum Direction {
     ToClient,
 }
 
+/// The proxy's socket to the client or to the server.
+#[derive(Debug)]
+struct Endpoint {
+    socket: TcpStream,
+    is_closed: AtomicBool,
+}
+
+impl Endpoint {
+    fn new(socket: TcpStream) -> io::Result<Arc<Self>> {
+        socket.set_nodelay(true)?;
+        Ok(Arc::new(Self { socket, is_closed: false.into() }))
+    }
+
+    /// Sends a FIN, and wakes the threads that are blocked on the socket.
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        // The peer may have reset the connection.
+        let _ = self.socket.shutdown(Shutdown::Both);
+    }
+}
+
+/// The receiving end of a pipe. If its socket was closed with unread bytes, the connection ends with a reset.
+///
+/// Linux sends no window update once reading is shut down, and no reset once all bytes have been read. A peer that has
+/// filled the window would otherwise wait for a minute.
+pub struct Source(Arc<Endpoint>);
+
+impl Read for Source {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut socket = &self.0.socket;
+        let count = socket.read(buffer)?;
+        if count > 0 && self.0.is_closed.load(Ordering::SeqCst) {
+            SockRef::from(socket).set_linger(Some(Duration::ZERO))?;
+        }
+        Ok(count)
+    }
+}
+
 /// The sockets that both directions share.
 pub(super) struct Connection {
-    client: TcpStream,
-    server: OnceLock<TcpStream>,
+    client: Arc<Endpoint>,
+    server: OnceLock<Arc<Endpoint>>,
     pub(super) is_silenced: AtomicBool,
 }
 
 impl Connection {
     pub(super) fn close(&self) {
-        for socket in std::iter::once(&self.client).chain(self.server.get()) {
-            // The peer may have reset the connection.
-            let _ = socket.shutdown(Shutdown::Both);
+        for endpoint in std::iter::once(&self.client).chain(self.server.get()) {
+            endpoint.close();
         }
     }
 }
@@ -50,13 +87,13 @@ pub struct Client {
 impl Client {
     /// Subjects an accepted socket to `faults`. Fails if the proxy rejects connections.
     pub(super) fn register(socket: TcpStream, address: SocketAddr, faults: &Arc<Faults>) -> io::Result<Self> {
-        socket.set_nodelay(true)?;
-        let reader = reader(&socket, faults)?;
+        let client = Endpoint::new(socket)?;
+        let reader = reader(&client, faults);
         let mut state = faults.state();
         if state.is_rejecting {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        let connection = Arc::new(Connection { client: socket, server: OnceLock::new(), is_silenced: false.into() });
+        let connection = Arc::new(Connection { client, server: OnceLock::new(), is_silenced: false.into() });
         state.connections.push(Arc::downgrade(&connection));
         Ok(Self { address, reader, connection, faults: Arc::clone(faults) })
     }
@@ -97,8 +134,8 @@ impl Client {
     }
 
     fn attach(self, server: TcpStream) -> io::Result<(Pipe, Pipe)> {
-        server.set_nodelay(true)?;
-        let responses = reader(&server, &self.faults)?;
+        let server = Endpoint::new(server)?;
+        let responses = reader(&server, &self.faults);
         self.connection.server.set(server).unwrap();
         let mut state = self.faults.state();
         let was_cut = !state.connections.iter().any(|open| open.as_ptr() == Arc::as_ptr(&self.connection));
@@ -117,9 +154,9 @@ impl Client {
     }
 }
 
-fn reader(socket: &TcpStream, faults: &Faults) -> io::Result<Reader> {
+fn reader(endpoint: &Arc<Endpoint>, faults: &Faults) -> Reader {
     let limit = faults.state().bytes_max.unwrap_or(u64::MAX);
-    Ok(BufReader::with_capacity(READ_BYTES, socket.try_clone()?.take(limit)))
+    BufReader::with_capacity(READ_BYTES, Source(Arc::clone(endpoint)).take(limit))
 }
 
 /// One direction of a connection.
@@ -189,6 +226,10 @@ pub struct Writer {
 impl Writer {
     /// Returns the destination socket. Writing to it bypasses the faults.
     pub fn socket(&self) -> &TcpStream {
+        &self.endpoint().socket
+    }
+
+    fn endpoint(&self) -> &Endpoint {
         match self.direction {
             Direction::ToServer => self.connection.server.get().unwrap(),
             Direction::ToClient => &self.connection.client,
@@ -222,10 +263,14 @@ impl Write for Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         self.faults.wait_for_release(self.direction);
-        if !self.is_silenced() {
-            let how = if self.faults.state().closes_both_directions { Shutdown::Both } else { Shutdown::Write };
+        if self.is_silenced() {
+            return;
+        }
+        if self.faults.state().closes_both_directions {
+            self.endpoint().close();
+        } else {
             // The peer may have reset the connection.
-            let _ = self.socket().shutdown(how);
+            let _ = self.socket().shutdown(Shutdown::Write);
         }
     }
 }
