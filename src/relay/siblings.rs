@@ -28,10 +28,11 @@ struct ClientConnections {
     live_claimants: BTreeSet<u64>,
     /// The number of claims, on any relay.
     claims: u64,
-    /// When the newest connection that has made a claim was opened, and the newest one to another relay. Times make the
-    /// result independent of the order in which a cluster reports the two.
+    /// When the newest connection that has made a claim was opened. Times make the result independent of the order in
+    /// which a cluster reports connections and claims.
     newest_claimant_ms: u64,
-    newest_elsewhere_ms: u64,
+    /// When the oldest and the newest connection to another relay were opened, of those that may be waiting for claims.
+    elsewhere_ms: [u64; 2],
 }
 
 #[derive(Debug)]
@@ -43,12 +44,18 @@ struct OpenConnection {
 }
 
 impl ClientConnections {
-    /// Returns whether the newest connection has made no claim, as one that waits for its claims after a reconnect.
+    /// Returns whether a connection seems to wait for its claims after a reconnect. Such a connection is newer than
+    /// every claimant, and has had time for its first event.
     fn has_waiting_connection(&self, now_ms: u64) -> bool {
-        let here = self.open.values().next_back().map(|newest| newest.since_ms);
-        let elsewhere = Some(self.newest_elsewhere_ms).filter(|since_ms| now_ms.abs_diff(*since_ms) < ELSEWHERE_MS);
-        let without_claim = here.max(elsewhere).filter(|since_ms| *since_ms > self.newest_claimant_ms);
-        without_claim.is_some_and(|since_ms| now_ms.abs_diff(since_ms) >= FIRST_EVENT_MS)
+        let newest_first = self.open.values().rev().map(|connection| connection.since_ms);
+        let here = newest_first.take_while(|since_ms| *since_ms > self.newest_claimant_ms);
+        let elsewhere = self.elsewhere_ms.into_iter().filter(|since_ms| self.may_wait_elsewhere(*since_ms, now_ms));
+        here.chain(elsewhere).any(|since_ms| now_ms.abs_diff(since_ms) >= FIRST_EVENT_MS)
+    }
+
+    /// Returns whether a connection to another relay is newer than every claimant, and still counts as open.
+    fn may_wait_elsewhere(&self, since_ms: u64, now_ms: u64) -> bool {
+        since_ms > self.newest_claimant_ms && now_ms.abs_diff(since_ms) < ELSEWHERE_MS
     }
 }
 
@@ -67,7 +74,10 @@ impl SiblingTable {
     #[cfg(feature = "cluster")]
     pub(crate) fn connect_elsewhere(&self, client: &ClientTag) {
         if let Some(all) = lock(&self.0).get_mut(client.key()) {
-            all.newest_elsewhere_ms = all.newest_elsewhere_ms.max(client.since_ms());
+            let known = all.elsewhere_ms.into_iter().chain([client.since_ms()]);
+            let newest_ms = known.clone().fold(0, u64::max);
+            let waiting = known.filter(|since_ms| all.may_wait_elsewhere(*since_ms, newest_ms));
+            all.elsewhere_ms = [waiting.fold(newest_ms, u64::min), newest_ms];
         }
     }
 
@@ -131,5 +141,48 @@ mod tests {
         table.disconnect(&ended, ended_serial);
         table.connect(&new);
         assert_eq!([69_999, 70_000].map(|now_ms| table.has_sibling(&busy, busy_serial, now_ms)), [true, false]);
+    }
+
+    /// Calls `connect` every four seconds, beside a silent claimant whose sibling has ended. Returns after how many
+    /// seconds that claimant gives way.
+    fn seconds_until_claims_lapse(connect: impl Fn(&SiblingTable, &ClientTag)) -> Option<u64> {
+        let table = SiblingTable::default();
+        let client = |since_ms| ClientTag::new(None, "a", "i", since_ms);
+        let silent = client(1000);
+        let serial = table.connect(&silent);
+        table.count_claim(&silent, Some(serial));
+        table.count_claim(&client(2000), None);
+        (0..100).step_by(4).find(|seconds| {
+            let now_ms = 60_000 + seconds * 1000;
+            connect(&table, &client(now_ms));
+            !table.has_sibling(&silent, serial, now_ms)
+        })
+    }
+
+    #[test]
+    fn frequent_new_connections_do_not_hide_one_that_waits_for_its_claims() {
+        assert_eq!(seconds_until_claims_lapse(|table, client| _ = table.connect(client)), Some(12));
+        #[cfg(feature = "cluster")]
+        assert_eq!(seconds_until_claims_lapse(SiblingTable::connect_elsewhere), Some(12));
+    }
+
+    #[test]
+    fn frequent_new_connections_that_publish_are_not_reconnects() {
+        let lapse = seconds_until_claims_lapse(|table, client| {
+            let serial = table.connect(client);
+            table.count_claim(client, Some(serial));
+            table.set_silent(client, serial, true);
+        });
+        assert_eq!(lapse, None);
+    }
+
+    #[test]
+    #[cfg(feature = "cluster")]
+    fn frequent_new_connections_that_publish_to_another_relay_are_not_reconnects() {
+        let lapse = seconds_until_claims_lapse(|table, client| {
+            table.connect_elsewhere(client);
+            table.count_claim(client, None);
+        });
+        assert_eq!(lapse, None);
     }
 }
