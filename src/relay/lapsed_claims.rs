@@ -25,6 +25,8 @@ const KEEP_MS: u64 = 5 * 60 * 1000;
 const CLIENT_BYTES_MAX: usize = 256 << 10;
 /// Maximum bytes for all clients. Above this limit, the clients that disconnected first are forgotten.
 const BYTES_MAX: usize = 4 << 20;
+/// The length of a client's key, before its Base64 encoding.
+const DIGEST_BYTES: usize = 18;
 
 /// Identifies a client across its connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,8 +38,12 @@ pub(crate) struct ClientTag {
 }
 
 impl ClientTag {
-    /// The memory of a connected client's tag, with its entries in [`LapsedClaims`] and `SiblingTable`.
-    pub(crate) const CONNECTED_BYTES: usize = 384;
+    /// The memory of one copy of the key.
+    pub(crate) const KEY_BYTES: usize = footprint::allocation(DIGEST_BYTES / 3 * 4);
+    /// The memory of a connected client's tag, with its entry in [`LapsedClaims`].
+    pub(crate) const CONNECTED_BYTES: usize = footprint::allocation(size_of::<Self>())
+        + footprint::table_entry::<(Box<str>, (CoreId, ConnId), u64)>()
+        + 2 * Self::KEY_BYTES;
 
     /// Creates the tag of a connection opened at `since_ms`. `principal` is `None` for a client with full access.
     pub(crate) fn new(principal: Option<&str>, agent: &str, instance: &str, since_ms: u64) -> Self {
@@ -46,7 +52,7 @@ impl ClientTag {
             digest.update((part.len() as u64).to_le_bytes());
             digest.update(part);
         }
-        Self { key: URL_SAFE_NO_PAD.encode(&digest.finalize()[..18]).into(), since_ms }
+        Self { key: URL_SAFE_NO_PAD.encode(&digest.finalize()[..DIGEST_BYTES]).into(), since_ms }
     }
 
     pub(crate) const fn since_ms(&self) -> u64 {

@@ -4,9 +4,11 @@
 //! its claims, or publishes to the same sessions again. A *sibling* connection claims sessions of its own.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
 use crate::base::buckets::shrink;
+use crate::base::footprint;
 use crate::base::mutex::lock;
 use crate::limits::PROBE_TIME;
 use crate::relay::lapsed_claims::ClientTag;
@@ -18,14 +20,26 @@ const ELSEWHERE_MS: u64 = 3 * FIRST_EVENT_MS;
 
 /// The connections of each client that is connected to this relay, and the claims that they have made by publishing.
 #[derive(Debug, Default)]
-pub(crate) struct SiblingTable(Mutex<HashMap<Box<str>, ClientConnections>>);
+pub(crate) struct SiblingTable(Mutex<Tables>);
+
+/// A client's id and a connection's serial number.
+type ConnectionKey = (u64, u64);
+
+/// All clients share the B-trees, because most have one connection and a node has space for eleven.
+#[derive(Debug, Default)]
+struct Tables {
+    clients: HashMap<Box<str>, ClientConnections>,
+    /// The open connections to this relay.
+    open: BTreeMap<ConnectionKey, OpenConnection>,
+    /// The open connections that have made a claim and are not silent.
+    live_claimants: BTreeSet<ConnectionKey>,
+    last_serial: u64,
+}
 
 #[derive(Debug, Default)]
 struct ClientConnections {
-    /// The open connections to this relay, by their serial numbers.
-    open: BTreeMap<u64, OpenConnection>,
-    /// Those that have made a claim and are not silent.
-    live_claimants: BTreeSet<u64>,
+    /// The serial number of the client's first connection.
+    id: u64,
     /// The number of claims, on any relay.
     claims: u64,
     /// When the newest connection that has made a claim was opened. Times make the result independent of the order in
@@ -44,10 +58,15 @@ struct OpenConnection {
 }
 
 impl ClientConnections {
+    /// Returns the range of the client's keys, beginning at `serial`.
+    fn keys_from(&self, serial: u64) -> RangeInclusive<ConnectionKey> {
+        (self.id, serial)..=(self.id, u64::MAX)
+    }
+
     /// Returns whether a connection seems to wait for its claims after a reconnect. Such a connection is newer than
     /// every claimant, and has had time for its first event.
-    fn has_waiting_connection(&self, now_ms: u64) -> bool {
-        let newest_first = self.open.values().rev().map(|connection| connection.since_ms);
+    fn has_waiting_connection(&self, open: &BTreeMap<ConnectionKey, OpenConnection>, now_ms: u64) -> bool {
+        let newest_first = open.range(self.keys_from(0)).rev().map(|(_, connection)| connection.since_ms);
         let here = newest_first.take_while(|since_ms| *since_ms > self.newest_claimant_ms);
         let elsewhere = self.elsewhere_ms.into_iter().filter(|since_ms| self.may_wait_elsewhere(*since_ms, now_ms));
         here.chain(elsewhere).any(|since_ms| now_ms.abs_diff(since_ms) >= FIRST_EVENT_MS)
@@ -60,20 +79,28 @@ impl ClientConnections {
 }
 
 impl SiblingTable {
+    /// The memory of a client with one connection.
+    pub(crate) const CLIENT_BYTES: usize = ClientTag::KEY_BYTES
+        + footprint::table_entry::<(Box<str>, ClientConnections)>()
+        + footprint::item::<(ConnectionKey, OpenConnection)>()
+        + footprint::item::<ConnectionKey>();
+
     /// Records a new connection. Returns its serial number.
     pub(crate) fn connect(&self, client: &ClientTag) -> u64 {
-        let mut clients = lock(&self.0);
-        let all = clients.entry(client.key().into()).or_default();
-        let serial = all.open.keys().next_back().map_or(0, |newest| newest + 1);
+        let Tables { clients, open, last_serial, .. } = &mut *lock(&self.0);
+        *last_serial += 1;
+        let serial = *last_serial;
+        let new_client = ClientConnections { id: serial, ..ClientConnections::default() };
+        let all = clients.entry(client.key().into()).or_insert(new_client);
         let connection = OpenConnection { since_ms: client.since_ms(), earlier_claims: all.claims, own_claims: 0 };
-        all.open.insert(serial, connection);
+        open.insert((all.id, serial), connection);
         serial
     }
 
     /// Records a new connection to another relay.
     #[cfg(feature = "cluster")]
     pub(crate) fn connect_elsewhere(&self, client: &ClientTag) {
-        if let Some(all) = lock(&self.0).get_mut(client.key()) {
+        if let Some(all) = lock(&self.0).clients.get_mut(client.key()) {
             let known = all.elsewhere_ms.into_iter().chain([client.since_ms()]);
             let newest_ms = known.clone().fold(0, u64::max);
             let waiting = known.filter(|since_ms| all.may_wait_elsewhere(*since_ms, newest_ms));
@@ -82,46 +109,48 @@ impl SiblingTable {
     }
 
     pub(crate) fn disconnect(&self, client: &ClientTag, serial: u64) {
-        let mut clients = lock(&self.0);
+        let Tables { clients, open, live_claimants, .. } = &mut *lock(&self.0);
         let Some(all) = clients.get_mut(client.key()) else { return };
-        all.open.remove(&serial);
-        all.live_claimants.remove(&serial);
-        if all.open.is_empty() {
+        open.remove(&(all.id, serial));
+        live_claimants.remove(&(all.id, serial));
+        if open.range(all.keys_from(0)).next().is_none() {
             clients.remove(client.key());
-            shrink(&mut clients);
+            shrink(clients);
         }
     }
 
     /// Counts a claim. `serial` is `None` for a connection to another relay.
     pub(crate) fn count_claim(&self, client: &ClientTag, serial: Option<u64>) {
-        let mut clients = lock(&self.0);
+        let Tables { clients, open, live_claimants, .. } = &mut *lock(&self.0);
         let Some(all) = clients.get_mut(client.key()) else { return };
         all.claims += 1;
         all.newest_claimant_ms = all.newest_claimant_ms.max(client.since_ms());
-        if let Some(connection) = serial.and_then(|serial| all.open.get_mut(&serial)) {
+        if let Some(serial) = serial
+            && let Some(connection) = open.get_mut(&(all.id, serial))
+        {
             connection.own_claims += 1;
-            all.live_claimants.extend(serial);
+            live_claimants.insert((all.id, serial));
         }
     }
 
     pub(crate) fn set_silent(&self, client: &ClientTag, serial: u64, is_silent: bool) {
-        let mut clients = lock(&self.0);
+        let Tables { clients, open, live_claimants, .. } = &mut *lock(&self.0);
         let Some(all) = clients.get_mut(client.key()) else { return };
         if is_silent {
-            all.live_claimants.remove(&serial);
-        } else if all.open.get(&serial).is_some_and(|connection| connection.own_claims > 0) {
-            all.live_claimants.insert(serial);
+            live_claimants.remove(&(all.id, serial));
+        } else if open.get(&(all.id, serial)).is_some_and(|connection| connection.own_claims > 0) {
+            live_claimants.insert((all.id, serial));
         }
     }
 
     /// Returns whether a connection is one of several that a client uses, each for its own sessions.
     pub(crate) fn has_sibling(&self, client: &ClientTag, serial: u64, now_ms: u64) -> bool {
-        let clients = lock(&self.0);
+        let Tables { clients, open, live_claimants, .. } = &*lock(&self.0);
         let Some(all) = clients.get(client.key()) else { return false };
-        let Some(own) = all.open.get(&serial).filter(|own| own.own_claims > 0) else { return false };
-        let has_newer_live_claimant = all.live_claimants.last().is_some_and(|newest| *newest > serial);
+        let Some(own) = open.get(&(all.id, serial)).filter(|own| own.own_claims > 0) else { return false };
+        let has_newer_live_claimant = live_claimants.range(all.keys_from(serial + 1)).next().is_some();
         let others_have_claimed = all.claims > own.earlier_claims + own.own_claims;
-        has_newer_live_claimant || (others_have_claimed && !all.has_waiting_connection(now_ms))
+        has_newer_live_claimant || (others_have_claimed && !all.has_waiting_connection(open, now_ms))
     }
 }
 
@@ -141,6 +170,23 @@ mod tests {
         table.disconnect(&ended, ended_serial);
         table.connect(&new);
         assert_eq!([69_999, 70_000].map(|now_ms| table.has_sibling(&busy, busy_serial, now_ms)), [true, false]);
+    }
+
+    #[test]
+    fn different_clients_are_not_siblings_and_leave_no_entries() {
+        let table = SiblingTable::default();
+        let connections = ["one", "two"].map(|instance| {
+            let client = ClientTag::new(None, "a", instance, 1000);
+            let serial = table.connect(&client);
+            table.count_claim(&client, Some(serial));
+            (client, serial)
+        });
+        for (client, serial) in connections {
+            assert!(!table.has_sibling(&client, serial, 2000));
+            table.disconnect(&client, serial);
+        }
+        let tables = lock(&table.0);
+        assert_eq!([tables.clients.len(), tables.open.len(), tables.live_claimants.len()], [0; 3]);
     }
 
     /// Calls `connect` every four seconds, beside a silent claimant whose sibling has ended. Returns after how many

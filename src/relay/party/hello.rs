@@ -13,6 +13,7 @@ use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::Control;
 use crate::relay::mail::list::List;
 use crate::relay::party::claimed::ClaimedSessions;
+use crate::relay::siblings::SiblingTable;
 
 /// The admin API omits an instance or session name that is longer than this, in bytes.
 const DESCRIBED_BYTES_MAX: usize = 256;
@@ -206,7 +207,7 @@ impl Hello {
         footprint::allocation(size_of::<Self>())
             + verbatim.into_iter().flatten().map(|text| footprint::allocation(text.len())).sum::<usize>()
             + self.control.as_str().map_or(0, |text| footprint::text(text.len()))
-            + self.client.as_ref().map_or(0, |_| ClientTag::CONNECTED_BYTES)
+            + self.client.as_ref().map_or(0, |_| ClientTag::CONNECTED_BYTES + SiblingTable::CLIENT_BYTES)
     }
 
     /// Tags a client that can claim sessions and names both its `agent` and its `instance`.
