@@ -17,7 +17,7 @@ use crate::ops::metrics::Metrics;
 use crate::relay::archive::{ArchiveWorker, import, label};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
-use crate::store::history::{HISTORY_FILE, HistoryAbsence, HistoryDatabase, HistoryResult, RetentionLimits};
+use crate::store::history::{HISTORY_FILE, HistoryAbsence, HistoryDatabase, RetentionLimits};
 
 /// Names the history thread and its metrics.
 pub(super) const HISTORY: &str = "history";
@@ -46,13 +46,12 @@ pub(super) fn begin_absence(config: &Config, relays: &mut [Relay]) -> Option<His
 }
 
 /// Makes up for the runs without the history. A snapshot has supplied the events of the processes in `imported`.
-fn end_absence(database: &mut HistoryDatabase, imported: &[u64]) -> HistoryResult<()> {
-    if database.end_absence(imported)? {
+fn end_absence(database: &mut HistoryDatabase, imported: &[u64]) {
+    if database.end_absence(imported) {
         tracing::warn!(
             "the relay has run without its history, so consumers that resume an earlier cursor get a gap notice"
         );
     }
-    Ok(())
 }
 
 /// Connects the relays to a new history thread, which ends after them.
@@ -70,7 +69,7 @@ pub(super) fn start(
         import_snapshot(&mut database, path, config, shared)
             .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))?;
     }
-    end_absence(&mut database, &[]).map_err(|error| format!("cannot write {}: {error}", file.display()))?;
+    end_absence(&mut database, &[]);
     let mut worker = ArchiveWorker::attach(database, relays, Arc::clone(shared), metrics.thread_features(HISTORY))
         .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
     let cannot_start = |error| format!("cannot start the history thread: {error}");
@@ -102,7 +101,7 @@ fn import_snapshot(
     if snapshot::restore(path, &mut relays, &shared.counts.lapsed_claims, false) {
         let processes: Vec<u64> = relays[0].owner_mut().timeline().processes().map(|(id, _)| id).collect();
         let events = import::import(database, &relays, now_ms())?;
-        end_absence(database, &processes)?;
+        end_absence(database, &processes);
         if events > 0 {
             tracing::info!(events, "snapshot imported into the history");
             // An empty snapshot, as a relay with a history writes it, does not replace the copy that a crash has left.

@@ -51,24 +51,59 @@ impl HistoryAbsence {
     }
 }
 
+/// How far the database is in taking over the file's information.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AbsenceStage {
+    Unread,
+    /// The next commit must record a loss at this arrival number.
+    Uncommitted(u64),
+    /// The file must stay until that commit has reached the disk.
+    Unsynced,
+    Ended,
+}
+
 impl HistoryDatabase {
     /// Records a loss if the file lists a process that is not among `imported`, and then deletes the file. Returns
-    /// whether it did record one.
-    pub(crate) fn end_absence(&mut self, imported: &[u64]) -> HistoryResult<bool> {
+    /// whether it did record one. On a full disk, the loss applies at once, and the file stays until it is stored.
+    pub(crate) fn end_absence(&mut self, imported: &[u64]) -> bool {
         let path = self.directory.path_of(ABSENCE_FILE);
-        if !path.exists() {
-            return Ok(false);
+        if self.absence != AbsenceStage::Unread || !path.exists() {
+            return false;
         }
         // A full disk leaves an empty file. Like an unreadable one, it stands for an unknown process.
         let listed = fs::read_to_string(&path).unwrap_or_default();
         let is_imported = |line: &str| u64::from_str_radix(line, 16).is_ok_and(|process| imported.contains(&process));
         let has_loss = listed.is_empty() || !listed.lines().all(is_imported);
         if has_loss {
-            self.record_loss_now()?;
-            self.sync()?;
+            self.absence = AbsenceStage::Uncommitted(self.bounds.last + 1);
+            self.apply_uncommitted_absence();
+            let _deferred = self.write(|_| Ok(())).and_then(|()| self.sync());
+        } else {
+            self.delete_absence_file();
         }
-        fs::remove_file(&path).map_err(|error| StoreError::Directory(path, error))?;
-        Ok(has_loss)
+        has_loss
+    }
+
+    /// Adds the loss to the bounds in memory, unless it has been committed.
+    pub(super) fn apply_uncommitted_absence(&mut self) {
+        if let AbsenceStage::Uncommitted(arrival) = self.absence {
+            self.skip_to(arrival);
+            self.record_loss(arrival);
+        }
+    }
+
+    /// Deletes the file if its loss has been committed. All commits must have reached the disk.
+    pub(super) fn finish_synced_absence(&mut self) {
+        if self.absence == AbsenceStage::Unsynced {
+            self.delete_absence_file();
+        }
+    }
+
+    fn delete_absence_file(&mut self) {
+        self.absence = AbsenceStage::Ended;
+        if let Err(error) = fs::remove_file(self.directory.path_of(ABSENCE_FILE)) {
+            tracing::warn!(%error, "cannot delete history.off; delete it, or the next start causes needless gap notices");
+        }
     }
 
     /// Commits a loss that follows every stored event, so that all earlier cursors get a gap notice.

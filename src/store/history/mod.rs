@@ -56,6 +56,7 @@ use rusqlite::{Connection, params};
 use super::StoreError;
 use super::directory::{self, DataDirectory};
 use crate::base::mutex::lock;
+use absence::AbsenceStage;
 pub(crate) use absence::HistoryAbsence;
 pub(super) use backup::{mark_copy, open_original};
 pub(crate) use by_arrival::ScannedEvent;
@@ -108,6 +109,7 @@ pub(crate) struct HistoryDatabase {
     has_unsaved_bounds: bool,
     /// The processes that the next commit must record.
     new_processes: Vec<ProcessRow>,
+    absence: AbsenceStage,
     /// The segments by their lowest possible arrival number.
     segments: BTreeMap<u64, SegmentTable>,
     /// The time of day at which this process last checked the age limit.
@@ -218,6 +220,7 @@ impl HistoryDatabase {
             has_met_damage: Cell::new(false),
             has_unsaved_bounds: false,
             new_processes: Vec::new(),
+            absence: AbsenceStage::Unread,
             segments: BTreeMap::new(),
             clock_ms: None,
             segment_bytes: 0,
@@ -313,6 +316,7 @@ impl HistoryDatabase {
         if !self.has_consistent_bounds(indexed_until) {
             return Err(schema::corruption(CONTRADICTION));
         }
+        self.apply_uncommitted_absence();
         self.is_stale = false;
         Ok(())
     }
@@ -402,6 +406,9 @@ impl HistoryDatabase {
         }
         self.run("COMMIT")?;
         self.new_processes.clear();
+        if matches!(self.absence, AbsenceStage::Uncommitted(_)) {
+            self.absence = AbsenceStage::Unsynced;
+        }
         (self.has_unsaved_bounds, self.is_unsynced) = (false, true);
         Ok(())
     }
@@ -419,7 +426,11 @@ impl HistoryDatabase {
             }
             self.is_unsynced = is_held_back;
         }
-        lock(&self.log_failure).take().map_or(Ok(()), |error| Err(error.into()))
+        if let Some(error) = lock(&self.log_failure).take() {
+            return Err(error.into());
+        }
+        self.finish_synced_absence();
+        Ok(())
     }
 
     /// Returns a function with which another thread can write the log to the disk. The next [`HistoryDatabase::sync`]
@@ -443,6 +454,7 @@ impl HistoryDatabase {
         if is_blocked? {
             return Err(HistoryError::new("another process, such as a backup, is reading history.db"));
         }
+        self.finish_synced_absence();
         Ok(())
     }
 

@@ -370,3 +370,29 @@ fn the_log_is_synced_while_a_reader_holds_the_checkpoint_back() {
     fs::rename(directory.0.join(LOG_FILE), directory.0.join("moved")).unwrap();
     assert!(database.sync().unwrap_err().to_string().contains(LOG_FILE));
 }
+
+#[test]
+fn a_run_without_the_history_counts_as_a_loss_while_commits_fail_and_is_stored_later() {
+    let directory = TemporaryDirectory::new();
+    append(&mut open(&directory, LIMITS).unwrap(), "s", 0, "abc", 0).unwrap();
+    let file = directory.0.join("history.off");
+    fs::write(&file, "").unwrap();
+    let mut database = open(&directory, LIMITS).unwrap();
+    database.fail_commits(true);
+    assert!(database.end_absence(&[]));
+    assert!(!database.end_absence(&[]), "the loss must count once");
+    assert_eq!(database.bounds().unattributed, 2);
+    append(&mut database, "s", 1, "abc", 0).unwrap_err();
+    assert_eq!(database.read(|database| Ok(database.bounds().unattributed)), Ok(2));
+    database.sync().unwrap();
+    assert!(file.exists());
+
+    database.fail_commits(false);
+    append(&mut database, "s", 1, "abc", 0).unwrap();
+    assert!(file.exists());
+    database.sync().unwrap();
+    assert!(!file.exists());
+    drop(database);
+    let bounds = open(&directory, LIMITS).unwrap().bounds();
+    assert_eq!((bounds.unattributed, bounds.last), (2, 3));
+}
