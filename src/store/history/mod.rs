@@ -204,6 +204,7 @@ impl HistoryDatabase {
     /// Completes the migration of a database that has just been opened.
     fn make_ready(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<()> {
         self.refresh()?;
+        self.load_session_count();
         while self.migrate_some(label_of)? {}
         self.checked_size = self.size()?.1;
         Ok(())
@@ -298,7 +299,6 @@ impl HistoryDatabase {
         self.unsaved_zones.clear();
         self.open_bytes = 0;
         self.labels = LabelTable::load(&self.connection)?;
-        self.load_session_count();
         self.load_segments()?;
         self.load_scrub()?;
         self.load_thinning()?;
@@ -368,8 +368,10 @@ impl HistoryDatabase {
         self.directory.check()?;
         self.refresh()?;
         self.run("BEGIN IMMEDIATE")?;
+        let session_count = self.session_count;
         let result = changes(self).and_then(|value| self.commit().map(|()| value));
         if result.is_err() {
+            self.session_count = session_count;
             self.is_stale = true;
             // If this fails, `refresh` tries again.
             let _unfinished = self.end_reading();
@@ -492,6 +494,7 @@ impl HistoryDatabase {
         self.fails_commits = false;
         self.clock_ms = None;
         self.load().unwrap();
+        self.load_session_count();
     }
 
     /// Makes every commit fail, or succeed again.

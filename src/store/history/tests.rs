@@ -396,3 +396,15 @@ fn a_run_without_the_history_counts_as_a_loss_while_commits_fail_and_is_stored_l
     let bounds = open(&directory, LIMITS).unwrap().bounds();
     assert_eq!((bounds.unattributed, bounds.last), (2, 3));
 }
+
+#[test]
+fn a_rollback_restores_the_session_count() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    append(&mut database, "stored", 0, "abc", 0).unwrap();
+    database.fail_commits(true);
+    append(&mut database, "refused", 0, "abc", 0).unwrap_err();
+    assert_eq!(database.session_count(), 1);
+    database.fail_commits(false);
+    append(&mut database, "refused", 0, "abc", 0).unwrap();
+    assert_eq!(database.session_count(), 2);
+}
