@@ -6,6 +6,13 @@ use flate2::read::GzDecoder;
 
 use super::*;
 
+const DOWNGRADE_TO_SCHEMA_4: &str = "
+    DROP INDEX erasure_by_last_arrival;
+    ALTER TABLE erasure DROP COLUMN owner_key;
+    ALTER TABLE erasure DROP COLUMN owner_core;
+    PRAGMA user_version = 4
+";
+
 /// Unpacks the released files, and executes `change` on them.
 fn released(change: &str) -> TemporaryDirectory {
     let directory = TemporaryDirectory::new();
@@ -58,14 +65,28 @@ fn an_event_that_was_damaged_before_the_migration_is_still_reported() {
     assert_eq!(positioned(&database, "long", PlaceOrder::After, &EveryEvent)[..5], expected);
 }
 
-/// Fills the small file system of `TMPDIR`, and frees a page after each start that fails.
 pub(super) fn check_migration_on_a_full_disk() {
     let expected = contents(&open(&released(""), LIMITS).unwrap());
-    let (directory, mut errors) = (released(""), Vec::new());
+    let directory = released("");
+    let (mut database, errors) = open_on_a_full_disk(&directory);
+    assert!(errors.iter().any(|error| error.contains("start again to continue")), "{errors:?}");
+    assert_eq!(contents(&database), expected);
+
+    database.connection.execute_batch(DOWNGRADE_TO_SCHEMA_4).unwrap();
+    database.empty_log().unwrap();
+    drop(database);
+    let (database, errors) = open_on_a_full_disk(&directory);
+    assert!(!errors.is_empty());
+    assert_eq!(contents(&database), expected);
+}
+
+/// Fills the small file system of `TMPDIR`, and frees a page after each start that fails. Returns their errors too.
+fn open_on_a_full_disk(directory: &TemporaryDirectory) -> (HistoryDatabase, Vec<String>) {
+    let mut errors = Vec::new();
     let mut filler = fs::File::create(directory.0.join("filler")).unwrap();
     std::io::copy(&mut std::io::repeat(1).take(64 << 20), &mut filler).expect_err("the file system is too large");
     let database = loop {
-        match open(&directory, LIMITS) {
+        match open(directory, LIMITS) {
             Ok(database) => break database,
             Err(error) => errors.push(error.to_string()),
         }
@@ -73,8 +94,8 @@ pub(super) fn check_migration_on_a_full_disk() {
     };
     errors.dedup();
     assert!(errors.iter().all(|error| error.contains("check the free space")), "{errors:?}");
-    assert!(errors.iter().any(|error| error.contains("start again to continue")), "{errors:?}");
-    assert_eq!(contents(&database), expected);
+    filler.set_len(0).unwrap();
+    (database, errors)
 }
 
 #[test]
@@ -85,11 +106,7 @@ fn schema_4_is_migrated_and_its_erasures_count_for_every_owner() {
     let contents = |database: &HistoryDatabase| (database.bounds(), scanned(database, 0, &EveryEvent));
     let (expected, erased) = (contents(&database), database.bounds().forgotten);
     assert_eq!(database.has_forgotten_unread(erased - 1, &|_| erased), Ok(false));
-    let downgrade = "DROP INDEX erasure_by_last_arrival;
-                     ALTER TABLE erasure DROP COLUMN owner_key;
-                     ALTER TABLE erasure DROP COLUMN owner_core;
-                     PRAGMA user_version = 4";
-    database.connection.execute_batch(downgrade).unwrap();
+    database.connection.execute_batch(DOWNGRADE_TO_SCHEMA_4).unwrap();
     drop(database);
     let database = open(&directory, LIMITS).unwrap();
     assert_eq!(contents(&database), expected);
