@@ -74,6 +74,9 @@ pub(super) fn lock_receive_buffer(socket: BorrowedFd<'_>, is_locked: bool) {
 
     const SOCK_RCVBUF_LOCK: libc::c_int = 2;
 
+    if !crate::ops::platform::is_linux() {
+        return;
+    }
     let locks = if is_locked { SOCK_RCVBUF_LOCK } else { 0 };
     let (value, len) = ((&raw const locks).cast(), size_of_val(&locks) as libc::socklen_t);
     // SAFETY: see the module's safety argument.
