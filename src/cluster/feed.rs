@@ -24,7 +24,7 @@ const REFILL_RECORDS_MAX: u64 = 1_000_000;
 const REGRESSIONS_MAX: u32 = 3;
 /// Reading pauses while the event loop has this many bytes of records left to apply.
 const READ_AHEAD_BYTES: usize = 4 << 20;
-const HOLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const GAP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) enum FeedEvent {
     /// A starting relay need not delay its `Join` any longer, because indexing is over or has been interrupted.
@@ -166,10 +166,10 @@ impl StreamFollower {
         }
     }
 
-    /// Returns whether NATS has discarded a record that precedes a hole. A purged session can leave thousands of holes,
+    /// Returns whether NATS has discarded a record that precedes a gap. A purged session can leave thousands of gaps,
     /// so those that closely follow one of them are not checked.
     async fn has_expired(&mut self, sequence: u64) -> Result<bool, String> {
-        if self.purge_seen.is_some_and(|at| at.elapsed() < HOLE_CHECK_INTERVAL) {
+        if self.purge_seen.is_some_and(|at| at.elapsed() < GAP_CHECK_INTERVAL) {
             return Ok(false);
         }
         let has_expired = self.context.stream.first_sequence().await? > sequence;
