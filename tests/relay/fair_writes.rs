@@ -46,11 +46,14 @@ fn expect_neighbours_first(neighbours: &[Ws], crowd: &[Ws], act: impl FnOnce()) 
 
 /// Publishes an event for the crowd and one for the quiet session in one request, in both orders.
 fn check_quiet_session(watchers: usize, crowd: usize, join_crowd: fn(&Relay, usize) -> Ws) {
-    for sessions in [["crowd", "quiet"], ["quiet", "crowd"]] {
+    // This is too large to share an io_uring submission with the quiet event.
+    let large = event("crowd", 1).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(20_000))).build();
+    let quiet = event("quiet", 1).build();
+    for events in [[&large, &quiet], [&quiet, &large]] {
         let relay = one_core();
         let crowd: Vec<_> = (0..crowd).map(|index| join_crowd(&relay, index)).collect();
         let watchers: Vec<_> = (0..watchers).map(|_| Ws::consumer(&relay, QUIET)).collect();
-        expect_neighbours_first(&watchers, &crowd, || relay.publish(&sessions.map(|name| event(name, 1).build())));
+        expect_neighbours_first(&watchers, &crowd, || relay.publish(&events));
     }
 }
 

@@ -1,8 +1,8 @@
 //! Schedules socket writes: responses first, then consumers from the smallest [`Audience`] to the largest, which share
 //! a budget (`flush/budget.rs`). Each list is FIFO. `output.rs` makes the calls.
 //!
-//! - That order decides who gets the budget. With io_uring, small writes are submitted together, so a consumer's large
-//!   write can reach its socket before a small response of the same flush.
+//! - That order decides who gets the budget. With io_uring, small writes are submitted together, so a large write to
+//!   a small audience can reach its socket before a small response of the same flush.
 //! - A visit writes everything that is queued for a consumer, within the budget, so a busy core batches by itself.
 //! - The budget counts calls and bytes, to avoid reading the clock. When it runs out, the other connections stay on
 //!   their lists, and the next iteration starts without sleeping.
@@ -60,6 +60,10 @@ impl Connections {
             let waiting = consumers[index];
             if waiting == 0 {
                 continue;
+            }
+            // A crowd's large writes bypass the batch, and would overtake what is staged.
+            if let Some(batch) = batch.as_mut().filter(|_| audience != Audience::Small) {
+                batch.submit(self, resources);
             }
             self.latency[index].begin_flush(resources.clock.precise(), waiting);
             let written = flush.share(&consumers[index + 1..], |flush| {
