@@ -35,6 +35,7 @@ use crate::relay::party::hello::{Hello, HelloError};
 use crate::relay::party::request::{FrameRequest, Requester};
 use crate::relay::party::roster::ListRequest;
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
+use crate::relay::siblings::SiblingTable;
 
 pub(in crate::relay) const HELLO_TIMEOUT: HelloError = HelloError {
     code: Code::HelloRequired,
@@ -201,7 +202,9 @@ impl Relay {
                 .close_websocket(conn, WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: "busy" });
         }
         let bytes = hello.footprint();
-        if bytes > CONNECTION_BYTES && self.shared.refuses_to_remember(bytes, out.now()) {
+        // The client cannot shorten its entry in the sibling table, so that does not make its hello a large one.
+        let sibling_bytes = hello.client().map_or(0, |_| SiblingTable::CLIENT_BYTES);
+        if bytes - sibling_bytes > CONNECTION_BYTES && self.shared.refuses_to_remember(bytes, out.now()) {
             return refuse_hello(out, conn, HelloError { code: Code::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
         }
         out.disarm(conn);
