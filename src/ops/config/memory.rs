@@ -31,7 +31,8 @@ const MESSAGE_BYTES_MIN: usize = 256 << 10;
 const MESSAGE_BYTES_PREFERRED: usize = 1 << 20;
 const CORE_BYTES_PREFERRED: usize = 16 << 20;
 
-/// Returns the number of cores. The default is one per CPU, unless the budget cannot hold a useful relay with so many.
+/// Returns the number of cores. The default is one per CPU, and is lowered only if the relay could not start otherwise.
+/// A relay with a memory limit set by the operator always starts, with a warning if it exceeds the budget.
 pub(super) fn resolve_cores(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
     let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
     if settings.given("cores").is_some() || has_set_limit(settings) {
@@ -263,6 +264,13 @@ mod tests {
             assert!(config.notices().iter().any(|notice| notice.contains("of 64 CPUs")));
             let (edited, _) = on_64_cpus(&["--memory=256MiB", feature, "--heartbeat=3"]);
             assert_eq!(config.resolve_reload(&edited, &|_| None).unwrap().1, ["heartbeat"]);
+        }
+    }
+
+    #[test]
+    fn a_relay_with_a_set_limit_starts_and_keeps_its_cores() {
+        for limit in ["--max-connections=500", "--max-body=16MiB", "--buffer-bytes=180MiB"] {
+            assert_eq!(on_64_cpus(&["--memory=192MiB", limit]).1.unwrap().cores, 64, "{limit}");
         }
     }
 
