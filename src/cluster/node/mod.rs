@@ -407,7 +407,7 @@ impl ClusterNode {
         if count > 0 {
             tracing::warn!(
                 "events that were waiting to be stored exceed a limit that was lowered in NATS; their POST requests get \
-                 413, and WebSocket publishers are disconnected"
+                 413, and an event from a WebSocket makes the clients on its thread reconnect"
             );
             self.cores.drain().await;
         }

@@ -23,6 +23,7 @@ use self::budget::{BYTES_MAX, CALLS_MAX, FlushBudget};
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
+use crate::engine::connections::lists::FlushList;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::audience::Audience;
@@ -54,7 +55,7 @@ impl Connections {
             }
         }
         if answers > 0 {
-            self.flush_list(None, answers, resources, &mut flush, batch.as_deref_mut());
+            self.flush_list(FlushList::Responses, answers, resources, &mut flush, batch.as_deref_mut());
         }
         for (index, audience) in Audience::ALL.into_iter().enumerate() {
             let waiting = consumers[index];
@@ -67,7 +68,7 @@ impl Connections {
             }
             self.latency[index].begin_flush(resources.clock.precise(), waiting);
             let written = flush.share(&consumers[index + 1..], |flush| {
-                self.flush_list(Some(audience), waiting, resources, flush, batch.as_deref_mut())
+                self.flush_list(FlushList::Consumers(audience), waiting, resources, flush, batch.as_deref_mut())
             });
             self.latency[index].end_flush(written);
         }
@@ -76,11 +77,11 @@ impl Connections {
         }
     }
 
-    /// Writes up to `waiting` consumers of an audience or, without one, HTTP connections. Returns how many it visited.
+    /// Writes up to `waiting` connections of a list. Returns how many it visited.
     #[inline(always)]
     fn flush_list(
         &mut self,
-        audience: Option<Audience>,
+        list: FlushList,
         waiting: usize,
         resources: &mut CoreResources,
         flush: &mut FlushBudget,
@@ -88,11 +89,11 @@ impl Connections {
     ) -> usize {
         let mut visited = 0;
         while visited < waiting && flush.has_budget() {
-            let next = self.lists.next_flush(audience);
+            let next = self.lists.next_flush(list);
             let next = next.filter(|&id| !self.write_rationed(id, resources, flush));
             if let Some(mut conn) = next.and_then(|id| self.find(id, resources)) {
                 if conn.compression.is_some() {
-                    flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| audience.is_some()));
+                    flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| list != FlushList::Responses));
                     if let Some(batch) = batch.as_mut().filter(|batch| batch.is_full()) {
                         batch.submit(self, resources);
                     }

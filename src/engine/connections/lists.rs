@@ -25,6 +25,13 @@ pub(in crate::engine) struct RequestedMove {
     pub(super) frame: Vec<u8>,
 }
 
+/// A list of connections that wait to be written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FlushList {
+    Responses,
+    Consumers(Audience),
+}
+
 #[derive(Debug, Default)]
 pub(in crate::engine) struct WorkLists {
     /// Connections whose input can be processed.
@@ -132,10 +139,12 @@ impl WorkLists {
         (self.answers.len(), self.consumers.each_ref().map(VecDeque::len))
     }
 
-    /// Pops the next consumer of an audience or, without one, the next HTTP connection. The caller clears its
-    /// membership.
-    pub(super) fn next_flush(&mut self, audience: Option<Audience>) -> Option<ConnId> {
-        audience.map_or(&mut self.answers, |audience| &mut self.consumers[audience as usize]).pop_front()
+    /// Pops the next connection to write. The caller clears its membership.
+    pub(super) fn next_flush(&mut self, list: FlushList) -> Option<ConnId> {
+        match list {
+            FlushList::Responses => self.answers.pop_front(),
+            FlushList::Consumers(audience) => self.consumers[audience as usize].pop_front(),
+        }
     }
 
     /// Puts a connection that has left its flush list on the list of those that wait for the compressor.

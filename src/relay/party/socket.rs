@@ -48,7 +48,7 @@ pub(in crate::relay) struct DeferredMessage {
     conn: ConnId,
     text: Vec<u8>,
     parse: SlicedParse,
-    /// Stored here because the message is handled even after its connection has closed.
+    /// Stored here because the message may be handled after its connection has closed.
     principal: Option<Arc<Principal>>,
     /// Whether the principal's rates have already been charged for it.
     is_charged: bool,

@@ -7,6 +7,7 @@
 //! | A valid event | It is published at once. |
 //! | A ping, or an invalid message | Its reply waits behind the pending ones. |
 //! | A command, `subscribe`, `unsubscribe` or `roster` | It is held, and reading pauses, until none is pending. |
+//! | An RFC 6455 ping | The engine answers it at once. |
 //! | A close frame or EOF | The engine holds it in the same way ([`Outbox::delay_close`]). |
 //!
 //! Replies therefore keep the order of the messages. Reading also pauses when the connection's or the core's window
@@ -27,7 +28,7 @@ const ENTRY_BYTES: usize = 192;
 struct ReplyWindow {
     pending: u32,
     is_paused: bool,
-    /// The message to handle before reading resumes.
+    /// The message to handle before reading resumes. Like unread input, it is lost if the connection breaks.
     held: Option<Box<DeferredMessage>>,
 }
 

@@ -261,13 +261,12 @@ impl Classes {
         }
     }
 
-    /// Returns a position for [`Classes::set_audience`].
+    /// Returns the length of the list of classes with pending frames.
     pub(super) fn unflushed_count(&self) -> usize {
         self.unflushed.len()
     }
 
-    /// Records an event's number of consumers for the classes that have got their first pending frame `since` a
-    /// position.
+    /// Records an event's number of consumers for the classes that joined that list after its first `since`.
     pub(super) fn set_audience(&mut self, since: usize, consumers: usize) {
         for id in self.unflushed.iter().skip(since) {
             if let Some(class) = self.slab.get_mut(*id) {
