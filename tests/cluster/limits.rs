@@ -9,7 +9,7 @@ use crate::failures::expect_failure;
 use crate::nats::{JETSTREAM, Link, Nats, Site, TOKEN, configure, relay};
 use crate::operation::documented;
 use crate::support::program::expect_success;
-use crate::support::{Options, Relay, Sse, Ws, command, event, require, wait_until};
+use crate::support::{Options, Relay, Sse, Ws, command, event, opcode, require, wait_until};
 use crate::{after, events, is_ready, large_events, replay};
 
 /// Returns a server configuration with one account, which needs no login.
@@ -90,6 +90,33 @@ fn max_msg_size_lowered_under_running_relays_splits_batches_and_confirms_no_lost
         assert_eq!(replay(&relay, "all"), sent);
         assert_eq!(relay.metric("cluster_gaps", "") + relay.metric("cluster_rejected", ""), 0);
     }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn no_pong_follows_an_event_that_nats_rejects_and_later_events_can_be_sent_again() {
+    let nats = Nats::start();
+    let link = Link::to(nats.address());
+    let relay = relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "60"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
+    let mut agent = Ws::hello(&relay, "emitter", "e");
+    link.hold(true, false);
+    let later = events("s", 1..4);
+    for event in large_events("s", 0..1, 30_000).iter().chain(&later) {
+        agent.text(event);
+        agent.text(r#"{"type":"ping"}"#);
+    }
+    // This ping is answered at once, which shows that the relay has read the events.
+    agent.frame(true, opcode::PING, b"");
+    assert_eq!(agent.next_frame().unwrap().opcode, opcode::PONG);
+    agent.frame(true, opcode::CLOSE, &1000_u16.to_be_bytes());
+    edit_stream(&nats, "max_msg_size", 20_000);
+    link.release();
+    assert_eq!(agent.json()["type"], "closing");
+    agent.expect_close(1001);
+    let mut agent = Ws::hello(&relay, "emitter", "e");
+    later.iter().for_each(|event| agent.text(event));
+    agent.sync();
+    assert_eq!(replay(&relay, "all"), later);
 }
 
 #[test]

@@ -21,10 +21,10 @@ fn descriptors(clients: &[Ws]) -> Vec<RawFd> {
     clients.iter().map(|client| client.stream().as_raw_fd()).collect()
 }
 
-/// Checks that `act` makes the relay write to everyone, and to all `neighbours` before half of the `crowd`.
+/// Runs `act`, which makes the relay write to everyone. Returns how many `others` precede the last of `clients`.
 #[track_caller]
-fn expect_neighbours_first(neighbours: &[Ws], crowd: &[Ws], act: impl FnOnce()) {
-    let sockets = [descriptors(neighbours), descriptors(crowd)].concat();
+fn written_before(clients: &[Ws], others: &[Ws], act: impl FnOnce()) -> usize {
+    let sockets = [descriptors(clients), descriptors(others)].concat();
     let mut poll = Poll::new().unwrap();
     for (index, socket) in sockets.iter().enumerate() {
         poll.registry().register(&mut SourceFd(socket), Token(index), Interest::READABLE).unwrap();
@@ -40,8 +40,14 @@ fn expect_neighbours_first(neighbours: &[Ws], crowd: &[Ws], act: impl FnOnce()) 
         }
         order.len() == sockets.len()
     });
-    let last = order.iter().rposition(|index| *index < neighbours.len()).unwrap();
-    assert!(last < neighbours.len() + crowd.len() / 2, "a neighbour waited for {last} writes");
+    let last = order.iter().rposition(|index| *index < clients.len()).unwrap();
+    last + 1 - clients.len()
+}
+
+#[track_caller]
+fn expect_neighbours_first(neighbours: &[Ws], crowd: &[Ws], act: impl FnOnce()) {
+    let writes = written_before(neighbours, crowd, act);
+    assert!(writes < crowd.len() / 2, "a neighbour waited for {writes} writes to the crowd");
 }
 
 /// Publishes an event for the crowd and one for the quiet session in one request, in both orders.
@@ -90,4 +96,17 @@ fn a_pong_is_written_before_the_crowd_that_gets_its_event() {
     let messages = [event("crowd", 1).build(), r#"{"type":"ping","t":1}"#.to_owned()];
     let frames = messages.map(|message| frame_bytes(true, opcode::TEXT, message.as_bytes())).concat();
     expect_neighbours_first(&agent, &crowd, || std::io::Write::write_all(&mut agent[0].stream(), &frames).unwrap());
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_crowd_does_not_wait_for_all_small_sessions() {
+    let relay = one_core();
+    let crowd: Vec<_> = (0..50).map(|_| Ws::consumer(&relay, CROWD)).collect();
+    let watch = |index: usize| Ws::consumer(&relay, &format!(r#"{{"session":"{}"}}"#, index % 40));
+    let watchers: Vec<_> = (0..400).map(watch).collect();
+    let mut events: Vec<_> = (0..40).map(|session| event(&session.to_string(), 1).build()).collect();
+    events.insert(0, event("crowd", 1).build());
+    let writes = written_before(&crowd, &watchers, || relay.publish(&events));
+    assert!(writes < 256, "the crowd waited for {writes} writes, which is more than one flush");
 }
