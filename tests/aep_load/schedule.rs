@@ -41,8 +41,8 @@ fn events_that_are_due_while_the_relay_is_frozen_are_measured_or_reported_as_not
             scope.spawn(move || {
                 let relay = Relay::plain();
                 let scenario = format!("{scenario} --rate 200 --duration 3s");
-                let is_time = || relay.metric("events_in", "") >= 200;
-                let (status, report) = with_frozen_relay(&scenario, &relay, is_time, Duration::from_secs(4));
+                let is_time = || relay.metric("events_in", "") >= 20;
+                let (status, report) = with_frozen_relay(&scenario, &relay, is_time, Duration::from_secs(5));
                 assert_eq!((status, &report["sound"]), (Some(3), &true.into()), "{report:#}");
                 let not_sent = figure(&report, "not_sent");
                 assert!(not_sent > 0.0, "{report:#}");

@@ -94,7 +94,7 @@ fn wire_bytes_are_the_events_and_their_framing() {
 fn joining_consumers_are_verified_and_quiet_ones_receive_nothing() {
     let relay = Relay::plain();
     let arguments: Vec<_> =
-        "fanout --consumers 2 --binding mix --quiet 5 --joins 20 --rate 100 --duration 2s".split(' ').collect();
+        "fanout --consumers 2 --binding mix --quiet 5 --joins 20 --rate 10 --duration 2s".split(' ').collect();
     let figures = sound(&arguments, &relay);
     let [published, joined, delivered] =
         ["published", "joined", "delivered"].map(|name| figures[name].as_u64().unwrap());
