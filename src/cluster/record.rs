@@ -91,6 +91,9 @@ pub(super) enum ClusterNote {
         /// The new connection that is the reason for `probe`, if any. Older relays ignore this member too.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         connected: Option<ClientTag>,
+        /// A connection that has closed, and so no longer waits for claims. Older relays ignore this member too.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        disconnected: Option<ClientTag>,
     },
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced { after: u64 },

@@ -504,6 +504,7 @@ impl Protocol for Relay {
         self.histories.forget(conn);
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.on_client_disconnected(out.out(), conn);
+        self.announce_disconnect(conn);
         self.parties.on_gone(conn);
         self.windows.forget(conn);
         if self.throttled.remove(&conn).is_some() {

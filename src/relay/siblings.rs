@@ -15,7 +15,7 @@ use crate::relay::lapsed_claims::ClientTag;
 
 /// How long a new connection has for its first event, before it is taken to be waiting for claims.
 const FIRST_EVENT_MS: u64 = PROBE_TIME.as_millis() as u64;
-/// How long a new connection to another relay counts as open. That relay does not report its end.
+/// How long a new connection to another relay counts as open at most. That relay may fail to report its end.
 const ELSEWHERE_MS: u64 = 3 * FIRST_EVENT_MS;
 
 /// The connections of each client that is connected to this relay, and the claims that they have made by publishing.
@@ -105,6 +105,15 @@ impl SiblingTable {
             let newest_ms = known.clone().fold(0, u64::max);
             let waiting = known.filter(|since_ms| all.may_wait_elsewhere(*since_ms, newest_ms));
             all.elsewhere_ms = [waiting.fold(newest_ms, u64::min), newest_ms];
+        }
+    }
+
+    /// Records the end of a connection to another relay.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn disconnect_elsewhere(&self, client: &ClientTag) {
+        if let Some(all) = lock(&self.0).clients.get_mut(client.key()) {
+            all.elsewhere_ms =
+                all.elsewhere_ms.map(|since_ms| if since_ms == client.since_ms() { 0 } else { since_ms });
         }
     }
 
@@ -210,6 +219,20 @@ mod tests {
         assert_eq!(seconds_until_claims_lapse(|table, client| _ = table.connect(client)), Some(12));
         #[cfg(feature = "cluster")]
         assert_eq!(seconds_until_claims_lapse(SiblingTable::connect_elsewhere), Some(12));
+    }
+
+    #[test]
+    #[cfg(feature = "cluster")]
+    fn only_a_connection_that_stays_open_on_another_relay_is_a_reconnect() {
+        for (first_stays, expected) in [(false, None), (true, Some(12))] {
+            let lapse = seconds_until_claims_lapse(|table, client| {
+                table.connect_elsewhere(client);
+                if !first_stays || client.since_ms() > 60_000 {
+                    table.disconnect_elsewhere(client);
+                }
+            });
+            assert_eq!(lapse, expected);
+        }
     }
 
     #[test]

@@ -98,7 +98,9 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     assert_eq!(answering.recv().opcode, opcode::PING);
     answering.sync();
     let short = claim_and_wait(new, "batch", "short");
-    Ws::hello(old, "emitter", "batch").close();
+    for relay in [new, old] {
+        Ws::hello(relay, "emitter", "batch").close();
+    }
     drop(short);
 
     // This client loses both of its sockets, and reconnects below. Only the new one declares commands.

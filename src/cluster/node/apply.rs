@@ -109,7 +109,10 @@ impl ClusterNode {
                 view.members.on_beat(from, &id, 0);
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms, probe, connected, .. } => {
+            ClusterNote::Beat { id, lag_ms, probe, connected, disconnected, .. } => {
+                if let Some(client) = disconnected {
+                    self.context.shared.counts.siblings.disconnect_elsewhere(&client);
+                }
                 if let Some(client) = connected.filter(|_| from != local) {
                     self.context.shared.counts.siblings.connect_elsewhere(&client);
                 }

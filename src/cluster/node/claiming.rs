@@ -23,6 +23,14 @@ pub(super) enum ClaimChange<'a> {
     End { lapsed: bool },
 }
 
+/// The members of [`ClusterNote::Beat`] that concern other relays' claimants.
+#[derive(Default)]
+pub(super) struct ClaimantNews {
+    pub(super) probe: Vec<ClaimHolder>,
+    pub(super) connected: Option<ClientTag>,
+    pub(super) disconnected: Option<ClientTag>,
+}
+
 impl ClusterNode {
     pub(super) fn change_claim(&mut self, conn: ConnKey, session: &str, change: ClaimChange<'_>) {
         let holder = (self.context.instance, conn);
@@ -82,10 +90,23 @@ impl ClusterNode {
         self.request_probes(others.take(PROBED_CLAIMANTS_MAX).collect(), Some(client.clone()));
     }
 
-    pub(super) fn request_probes(&mut self, holders: Vec<ClaimHolder>, connected: Option<ClientTag>) {
+    /// Tells the other relays that a connection has closed, if its client has claims there.
+    pub(super) fn report_disconnect(&mut self, client: ClientTag) {
+        if self.view.claims.holders_of(&client).any(|(relay, _)| relay != self.context.instance) {
+            self.send_news(ClaimantNews { disconnected: Some(client), ..ClaimantNews::default() });
+        }
+    }
+
+    pub(super) fn request_probes(&mut self, probe: Vec<ClaimHolder>, connected: Option<ClientTag>) {
+        if !probe.is_empty() {
+            self.send_news(ClaimantNews { probe, connected, disconnected: None });
+        }
+    }
+
+    fn send_news(&mut self, news: ClaimantNews) {
         // A heartbeat after this relay's `Gone` would make it a member again.
-        if !holders.is_empty() && !self.is_leaving && self.context.link.is_available.load(Ordering::Relaxed) {
-            self.beat_and_probe(holders, connected);
+        if !self.is_leaving && self.context.link.is_available.load(Ordering::Relaxed) {
+            self.beat_with(news);
         }
     }
 

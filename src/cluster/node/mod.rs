@@ -19,7 +19,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::ClusterContext;
 use super::archive::{self, PageJob};
-use super::claims::{ClaimHolder, ClaimTable};
+use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::continuity::ContinuityCheck;
 use super::feed::{self, FeedEvent, GapKind};
@@ -31,12 +31,11 @@ use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::error::Code;
 use crate::relay::event::Parser;
-use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::{
     ByteCharge, ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery,
 };
 use crate::relay::mail::{OwnedBatch, Receipt};
-use claiming::ClaimChange;
+use claiming::{ClaimChange, ClaimantNews};
 use dispatch::CoreDispatch;
 use health::HealthMonitor;
 
@@ -226,12 +225,12 @@ impl ClusterNode {
     }
 
     fn beat(&mut self) {
-        self.beat_and_probe(Vec::new(), None);
+        self.beat_with(ClaimantNews::default());
     }
 
-    fn beat_and_probe(&mut self, probe: Vec<ClaimHolder>, connected: Option<ClientTag>) {
+    fn beat_with(&mut self, ClaimantNews { probe, connected, disconnected }: ClaimantNews) {
         let (id, lag_ms) = (self.id.clone(), whole_ms(self.round_trip));
-        let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe, connected };
+        let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe, connected, disconnected };
         self.writer.note(RecordTopic::Members, &beat, None);
     }
 
@@ -254,6 +253,7 @@ impl ClusterNode {
                 }
             }
             ClusterRequest::Connected(client) => self.probe_elsewhere(&client),
+            ClusterRequest::Disconnected(client) => self.report_disconnect(client),
             ClusterRequest::Command(command) => {
                 let number = self.commands.accept(core, command);
                 if self.context.link.is_available.load(Ordering::Relaxed) {

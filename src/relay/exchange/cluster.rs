@@ -183,6 +183,15 @@ impl Relay {
         }
     }
 
+    /// Reports the end of a connection that may have seemed to wait for its client's claims.
+    pub(in crate::relay) fn announce_disconnect(&self, conn: ConnId) {
+        let Some(cluster) = &self.cluster else { return };
+        let party = self.parties.get(conn).filter(|party| party.claims.is_empty());
+        if let Some(client) = party.and_then(|party| party.hello.as_ref()?.client()) {
+            (cluster.link.send)(self.core, ClusterRequest::Disconnected(client.clone()));
+        }
+    }
+
     pub(in crate::relay) fn announce_to_cluster(&self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
         let Some(cluster) = &self.cluster else { return };
         let details = claim_details(&self.parties, conn);

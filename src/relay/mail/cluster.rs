@@ -132,6 +132,8 @@ pub(crate) enum ClusterRequest {
     },
     /// This client has connected, so its connections on other relays must be probed.
     Connected(ClientTag),
+    /// This connection has closed without claims, so other relays must not take it for a reconnect.
+    Disconnected(ClientTag),
     Command(Box<Command>),
     HandedOver(CommandId, HandoverResult),
     Roster(RosterQuery),
