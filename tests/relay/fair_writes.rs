@@ -14,6 +14,7 @@ const CROWD: &str = r#"{"session":"crowd"}"#;
 const QUIET: &str = r#"{"session":"quiet"}"#;
 
 fn one_core() -> Relay {
+    Flock::raise_descriptor_limit();
     Relay::start(|options| _ = options.token("sesame").env("AEP_CORES", 1))
 }
 
