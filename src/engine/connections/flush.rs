@@ -19,7 +19,7 @@ use std::time::Duration;
 use tracing::debug;
 
 use self::batch::SendBatch;
-use self::budget::{BYTES_MAX, CALLS_MAX, FlushBudget};
+use self::budget::{BYTES_MAX, CALLS_MAX};
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
@@ -35,6 +35,12 @@ const FAIR_BYTES_MAX: usize = 1 << 20;
 
 /// How often the metric of lagging consumers is updated.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+struct FlushBudget {
+    calls: usize,
+    bytes: usize,
+}
 
 impl Connections {
     /// Writes queued output within the budget. Small writes go through `batch` if there is one.

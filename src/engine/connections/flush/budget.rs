@@ -3,16 +3,12 @@
 //! Every audience with waiting consumers may use an equal share, plus what the others do not need. A quiet session is
 //! therefore written in the next flush, however large a crowd waits, and many small sessions cannot starve the crowd.
 
+use super::FlushBudget;
+
 /// Write calls per flush: about a millisecond.
 pub(super) const CALLS_MAX: usize = 256;
 /// Bytes per flush: about a millisecond.
 pub(super) const BYTES_MAX: usize = 8 << 20;
-
-#[derive(Debug)]
-pub(super) struct FlushBudget {
-    pub(super) calls: usize,
-    pub(super) bytes: usize,
-}
 
 impl FlushBudget {
     pub(super) const fn has_budget(&self) -> bool {
