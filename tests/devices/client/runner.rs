@@ -1,7 +1,7 @@
 //! The socket and the clock of a device.
 
 use std::error::Error;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -32,7 +32,7 @@ pub struct Runner<D> {
     pub device: D,
     request: ClientRequestBuilder,
     uri: Uri,
-    socket: Option<WebSocket<TcpStream>>,
+    socket: Option<WebSocket<Input>>,
     started: Instant,
     started_at: Duration,
 }
@@ -84,9 +84,10 @@ impl<D: Device> Runner<D> {
             return Ok(None);
         };
         // A blocking read would hide the progress of a large frame, and delay the heartbeats until its end.
-        socket.get_ref().set_nonblocking(true)?;
+        socket.get_ref().stream.set_nonblocking(true)?;
         let read = socket.read();
-        socket.get_ref().set_nonblocking(false)?;
+        let has_read = std::mem::take(&mut socket.get_mut().has_read);
+        socket.get_ref().stream.set_nonblocking(false)?;
         let frame = match read {
             Ok(Message::Text(text)) => serde_json::from_str(&text)?,
             Ok(Message::Close(reason)) => {
@@ -96,6 +97,8 @@ impl<D: Device> Runner<D> {
             }
             // The next call answers a ping.
             Ok(_) => Value::Null,
+            // Part of a frame can arrive between the last poll and this read.
+            Err(tungstenite::Error::Io(error)) if has_read && is_silence(error.kind()) => Value::Null,
             Err(tungstenite::Error::Io(error)) if is_silence(error.kind()) => {
                 return self.await_input(wait).map(|()| None);
             }
@@ -109,7 +112,7 @@ impl<D: Device> Runner<D> {
     /// Waits up to `timeout` for a byte, without reading it. Tells the device if there is one.
     fn await_input(&mut self, timeout: Duration) -> Result<(), Lost> {
         let Some(socket) = &self.socket else { return Ok(()) };
-        let mut sockets = [PollFd::new(socket.get_ref(), PollFlags::IN)];
+        let mut sockets = [PollFd::new(&socket.get_ref().stream, PollFlags::IN)];
         if matches!(poll(&mut sockets, Some(&timeout.try_into()?)), Ok(1..)) {
             let now = self.now();
             self.device.heard(now, &Value::Null);
@@ -130,7 +133,7 @@ impl<D: Device> Runner<D> {
         }
     }
 
-    fn connect(&self) -> Result<WebSocket<TcpStream>, Lost> {
+    fn connect(&self) -> Result<WebSocket<Input>, Lost> {
         let host = self.uri.host().ok_or("the address has no host")?;
         let mut addresses = (host, self.uri.port_u16().unwrap_or(80)).to_socket_addrs()?;
         let address = addresses.next().ok_or("the host has no address")?;
@@ -142,10 +145,33 @@ impl<D: Device> Runner<D> {
         stream.set_read_timeout(Some(ANSWER_TIME))?;
         stream.set_write_timeout(Some(ANSWER_TIME))?;
         let config = WebSocketConfig::default().max_frame_size(Some(FRAME_MAX));
-        Ok(client_with_config(self.request.clone(), stream, Some(config))?.0)
+        Ok(client_with_config(self.request.clone(), Input { stream, has_read: false }, Some(config))?.0)
     }
 }
 
 fn is_silence(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut)
+}
+
+/// A socket that records whether bytes were read, which tungstenite reports only for a whole frame.
+#[derive(Debug)]
+struct Input {
+    stream: TcpStream,
+    has_read: bool,
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer).inspect(|count| self.has_read |= *count > 0)
+    }
+}
+
+impl Write for Input {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
 }
