@@ -42,8 +42,17 @@
  * @typedef {Selection & {limit?: number, before?: string | null, since?: string, until?: string, signal?: AbortSignal}} PageQuery
  * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true, incomplete?: true}} Page
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
+ * @typedef {PageQuery & {session?: string}} QuestionQuery
+ * @typedef {{questions: OpenQuestion[], next: string | null, cursor: string, incomplete?: true}} QuestionPage
  * @typedef {{session: string, agent: string, control?: {accepts?: unknown, ack_window_ms?: unknown}}} Claim
  * @typedef {{type: string, session: string, id?: string} & Record<string, unknown>} Command
+ *
+ * @typedef {object} OpenQuestion
+ * @property {RelayEvent & {session: string}} event The `attention.requested` event.
+ * @property {boolean} answerable Whether a command with this client's token can reach the agent now.
+ * @property {"terminal" | "unauthorized" | "no-route" | "ambiguous" | "unsupported"} [reason] Why it is not answerable.
+ * @property {RelayEvent[]} [updates] The events that moved the question to the agent's terminal.
+ * @property {true} [truncated] Set if `event` lacks its payload, which `history` returns.
  *
  * @typedef {object} Outcome
  * @property {string} id The command's id. Send it again to repeat an unconfirmed command.
@@ -253,7 +262,12 @@ export class RelayClient {
 
   /** Returns a page of sessions, most recently active first. @param {PageQuery} [query] @returns {Promise<Page & {sessions: SessionEntry[]}>} */
   async sessions(query = {}) {
-    return JSON.parse(await this.#get(query));
+    return JSON.parse(await this.#get("history", query));
+  }
+
+  /** Returns a page of open questions, newest first. @param {QuestionQuery} [query] @returns {Promise<QuestionPage>} */
+  async questions(query = {}) {
+    return JSON.parse(await this.#get("questions", query, query.session));
   }
 
   /**
@@ -263,7 +277,7 @@ export class RelayClient {
    * @returns {Promise<Page & {events: RelayEvent[], json: string[], evicted: boolean}>}
    */
   async history(session, query = {}) {
-    const body = await this.#get(query, session);
+    const body = await this.#get("history", query, session);
     return { ...JSON.parse(body), json: eventTexts(body) };
   }
 
@@ -347,9 +361,9 @@ export class RelayClient {
     else if (this.#unverifiedModule && !this.#isStopped) this.#fail(URL_REQUIRED);
   }
 
-  /** @param {PageQuery} query @param {string} [session] */
-  async #get({ filter, capture, limit, before, since, until, signal }, session) {
-    const url = this.#address("history", { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until });
+  /** @param {string} path @param {PageQuery} query @param {string} [session] */
+  async #get(path, { filter, capture, limit, before, since, until, signal }, session) {
+    const url = this.#address(path, { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until });
     const response = await fetchWhole(url, { signal, headers: authorization(await this.#token()) });
     if (!response.ok) throw new RelayError(response.status, (await response.json().catch(() => null)) ?? {});
     return response.text();
