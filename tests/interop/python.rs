@@ -1,5 +1,7 @@
 //! The AEP Python SDK: emitter, consumers, resume after a kill on either side, replay of everything, control.
 
+mod projection;
+
 use std::path::PathBuf;
 use std::process::Command;
 
