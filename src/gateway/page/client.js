@@ -1,9 +1,9 @@
 // @ts-check
-// The browser client of aep-relay: follows events over one WebSocket, reads history and sends commands.
+// The client of aep-relay for browsers and Node.js: follows events and questions, reads history and sends commands.
 // The relay serves this file at /client.js. It has no dependencies.
 
 /**
- * @typedef {object} Envelope The attributes that every event has.
+ * @typedef {object} Envelope The standard attributes. Only `AEP_VALIDATE=strict` enforces all of these types.
  * @property {string} id
  * @property {string} type
  * @property {string} time
@@ -11,6 +11,16 @@
  * @property {string} agent
  * @property {string} [session]
  * @property {number} [seq]
+ * @property {number} [epoch]
+ * @property {string} [aep]
+ * @property {string} [run]
+ * @property {string} [step]
+ * @property {string} [subject]
+ * @property {string} [cause]
+ * @property {string} [traceparent]
+ * @property {"debug" | "info" | "notice" | "warning" | "error" | "critical" | (string & {})} [severity]
+ * @property {"none" | "metadata" | "redacted" | "full" | (string & {})} [capture]
+ * @property {Record<string, any>} [data]
  *
  * @typedef {Envelope & Record<string, unknown>} RelayEvent
  *
@@ -18,6 +28,7 @@
  * @property {string | URL} [url] The relay's address. Optional only if the relay served this module.
  * @property {string | (() => string | Promise<string>)} [token] A function is called before each connection and request.
  * @property {string} [agent] The name under which the client connects and sends commands. Default: "browser".
+ * @property {new (url: string) => object} [WebSocket] Replaces the global class, which Node.js 20 lacks.
  *
  * @typedef {object} Selection
  * @property {Record<string, unknown>} [filter]
@@ -54,6 +65,14 @@
  * @property {RelayEvent[]} [updates] The events that moved the question to the agent's terminal.
  * @property {true} [truncated] Set if `event` lacks its payload, which `history` returns.
  *
+ * @typedef {object} QuestionWatchOptions
+ * @property {(questions: OpenQuestion[], list: {incomplete: boolean}) => void} [onChange] Receives the whole list, newest first.
+ * @property {(status: QuestionStatus) => void} [onStatus]
+ * @property {number} [refreshMs] How often the list is reloaded while questions are open. Default: 5000.
+ *
+ * @typedef {Status & {error?: unknown}} QuestionStatus The list is current while `state` is "live". `error` is from a failed request.
+ * @typedef {{readonly questions: OpenQuestion[], readonly incomplete: boolean, readonly status: QuestionStatus, close: () => void}} QuestionWatch
+ *
  * @typedef {object} Outcome
  * @property {string} id The command's id. Send it again to repeat an unconfirmed command.
  * @property {"accepted" | "rejected" | "undelivered" | "unconfirmed"} state
@@ -84,6 +103,16 @@ const ACK_TYPES = ["control.accepted", "control.rejected"];
 const ACKS_REMEMBERED_MAX = 1000;
 const SUBSCRIPTION_ID = "events";
 const URL_REQUIRED = "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
+const WEBSOCKET_REQUIRED = "RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as the `WebSocket` option";
+/** Minimum milliseconds between two reads of a watched list. A read that took longer is followed by a pause as long. */
+const WATCH_PAUSE_MS = 250;
+/** An empty list is reloaded this many times less often. Behind a load balancer, a read can miss a very new question. */
+const WATCH_IDLE_FACTOR = 12;
+/** Maximum changed sessions remembered, and characters of their names in a request. Above either, the whole list is read. */
+const WATCH_SESSIONS_MAX = 1000;
+const WATCH_FILTER_CHARS = 1000;
+/** The types of event after which a session's questions are read again. The relay decides what they mean. */
+const WATCHED_TYPES = ["attention.*", "run.finished", "run.failed", "run.cancelled", "session.ended"];
 
 /** Returns a random id. `crypto.randomUUID` is missing on pages served over plain HTTP. */
 export function randomId() {
@@ -159,11 +188,198 @@ class LinkMonitor {
     if (unsentBytes < this.#unsentBytes) this.progress();
     this.#unsentBytes = unsentBytes;
     if (--this.#checksLeft <= 0) return this.#handlers.onTimeout();
-    if (this.socket?.readyState !== WebSocket.OPEN) return;
+    if (!this.socket || this.socket.readyState !== this.socket.OPEN) return;
     this.socket.send(JSON.stringify({ type: "ping", t: ++this.#lastPing }));
     this.#unansweredPings++;
     if (this.#replayChecks !== undefined) this.#replayChecks++;
     if (this.isBehind) this.#handlers.onBehind();
+  }
+}
+
+/** Keeps a copy of `GET /questions`, and reads it again when the stream shows that it may have changed. */
+class QuestionWatcher {
+  /** @type {OpenQuestion[]} */
+  questions = [];
+  incomplete = false;
+  /** @type {QuestionStatus} */
+  status = { state: "connecting" };
+  #client;
+  #options;
+  #stop = new AbortController();
+  /** The sessions of the listed questions. @type {Set<string>} */
+  #listed = new Set();
+  /** The sessions to read again, each with whether it may have a new question. @type {Map<string, boolean>} */
+  #changed = new Map();
+  #needsReload = true;
+  #isReading = false;
+  #isLoaded = false;
+  /** Whether events may have been missed since the last read of the whole list began. */
+  #isStale = false;
+  /** @type {Status} */
+  #stream = { state: "connecting" };
+  /** The latest read's failure, and the number of failures in a row. @type {{error: unknown, count: number} | undefined} */
+  #failure;
+  /** These three are values of `performance.now()`. */
+  #reloadedAt = 0;
+  #pausedUntil = 0;
+  #timerDue = Infinity;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+
+  /** @param {RelayClient} client A client for this watcher alone. @param {Selection & QuestionWatchOptions} options */
+  constructor(client, options) {
+    this.#client = client;
+    this.#options = options;
+    this.#setStatus(this.status);
+    this.#schedule();
+  }
+
+  /** @param {QuestionStatus} [status] */
+  close(status = { state: "closed" }) {
+    this.#stop.abort();
+    clearTimeout(this.#timer);
+    this.#client.close();
+    this.#setStatus(status);
+  }
+
+  /** Sets the timer for the next read, unless it is already due sooner. */
+  #schedule() {
+    if (this.#isReading || this.#stop.signal.aborted) return;
+    const hasWork = this.#needsReload || this.#changed.size > 0;
+    const due = Math.max(this.#pausedUntil, hasWork ? 0 : this.#refreshDue);
+    if (due >= this.#timerDue) return;
+    this.#timerDue = due;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#update(), delayUntil(due));
+  }
+
+  /** Expiry, epochs, tool calls and the agents' connections change the list without a watched event. */
+  get #refreshDue() {
+    const { refreshMs = 5000 } = this.#options;
+    const isIdle = this.questions.length === 0 && !this.incomplete;
+    return this.#reloadedAt + refreshMs * (isIdle ? WATCH_IDLE_FACTOR : 1);
+  }
+
+  async #update() {
+    const began = performance.now();
+    this.#timerDue = Infinity;
+    this.#isReading = true;
+    try {
+      if (!(await this.#readChangedSessions())) await this.#reload();
+      this.#failure = undefined;
+    } catch (error) {
+      if (this.#stop.signal.aborted) return;
+      if (!this.#isLoaded && isPermanent(error)) return this.close({ state: "failed", reason: String(error), error });
+      this.#failure = { error, count: (this.#failure?.count ?? 0) + 1 };
+      this.#needsReload = true;
+    }
+    this.#isReading = false;
+    for (const [session, mayOpen] of this.#changed) if (!mayOpen && !this.#listed.has(session)) this.#changed.delete(session);
+    const now = performance.now();
+    this.#pausedUntil = now + (this.#failure ? retryDelay(this.#failure.count) : Math.max(WATCH_PAUSE_MS, now - began));
+    this.#reportStatus();
+    this.#schedule();
+  }
+
+  /** Reads only the sessions that have changed. Returns false if the whole list must be read instead. */
+  async #readChangedSessions() {
+    const sessions = new Set(this.#changed.keys());
+    if (this.#needsReload || sessions.size === 0 || performance.now() >= this.#refreshDue) return false;
+    if (JSON.stringify([...sessions]).length > WATCH_FILTER_CHARS) return false;
+    this.#changed.clear();
+    // The relay's limit on a filter's values may refuse this request. The reload reports any other error.
+    const read = await this.#readPages({ ...this.#options.filter, session: [...sessions] }).catch(() => undefined);
+    if (!read) return false;
+    const keyOf = (/** @type {OpenQuestion} */ { event }) => eventKey(event);
+    const current = new Map(read.questions.map((question) => [keyOf(question), question]));
+    const kept = this.questions.flatMap((old) => (sessions.has(old.event.session) ? (current.get(keyOf(old)) ?? []) : old));
+    for (const question of kept) current.delete(keyOf(question));
+    this.#setList([...current.values(), ...kept], this.incomplete || read.incomplete);
+    return true;
+  }
+
+  async #reload() {
+    this.#needsReload = false;
+    this.#changed.clear();
+    const { questions, incomplete, cursor } = await this.#readPages(this.#options.filter);
+    this.#stop.signal.throwIfAborted();
+    this.#reloadedAt = performance.now();
+    this.#isStale &&= this.#needsReload;
+    this.#setList(questions, incomplete);
+    if (!this.#isLoaded) this.#follow(cursor);
+    this.#isLoaded = true;
+  }
+
+  /** @param {Selection["filter"]} filter */
+  async #readPages(filter) {
+    const query = { filter, capture: this.#options.capture, limit: 1000, signal: this.#stop.signal };
+    const first = await this.#client.questions(query);
+    const pages = [first];
+    for (let page = first; page.next; pages.push(page)) page = await this.#client.questions({ ...query, before: page.next });
+    return { questions: pages.flatMap((page) => page.questions), incomplete: pages.some((page) => page.incomplete), cursor: first.cursor };
+  }
+
+  /** @param {string} cursor */
+  #follow(cursor) {
+    this.#client.connect({
+      cursor,
+      // The rest of the caller's filter describes requests, and need not match the events that end them.
+      filter: { type: WATCHED_TYPES, session: this.#options.filter?.session },
+      capture: "none",
+      onEvent: (event) => this.#noteChange(event),
+      onGap: () => this.#invalidate(),
+      onStatus: (status) => {
+        if (this.#stop.signal.aborted) return;
+        if (status.state === "failed") return this.close(status);
+        const hasReconnected = this.#stream.state === "reconnecting" && status.state !== "reconnecting";
+        this.#stream = status;
+        if (hasReconnected) this.#invalidate();
+        else this.#reportStatus();
+      },
+    });
+  }
+
+  /** @param {RelayEvent} event */
+  #noteChange({ type, session = "" }) {
+    const mayOpen = type.startsWith("attention.");
+    // A read that is in flight may yet list the session.
+    if (!mayOpen && !this.#listed.has(session) && !this.#isReading) return;
+    if (this.#changed.size >= WATCH_SESSIONS_MAX) this.#needsReload = true;
+    else if (!this.#changed.get(session)) this.#changed.set(session, mayOpen);
+    this.#schedule();
+  }
+
+  /** Reloads the list after a gap or a reconnect, without waiting for the backoff of earlier failures. */
+  #invalidate() {
+    this.#needsReload = this.#isStale = true;
+    if (this.#failure) this.#pausedUntil = Math.min(this.#pausedUntil, performance.now() + WATCH_PAUSE_MS);
+    this.#reportStatus();
+    this.#schedule();
+  }
+
+  /** @param {OpenQuestion[]} questions @param {boolean} incomplete */
+  #setList(questions, incomplete) {
+    if (this.#isLoaded && incomplete === this.incomplete && JSON.stringify(questions) === JSON.stringify(this.questions)) return;
+    this.questions = questions;
+    this.incomplete = incomplete;
+    this.#listed = new Set(questions.map(({ event }) => event.session));
+    // The handler gets a copy that it may sort, and its errors must not count as a failed read.
+    queueMicrotask(() => this.#stop.signal.aborted || this.#options.onChange?.([...questions], { incomplete }));
+  }
+
+  #reportStatus() {
+    if (this.#stop.signal.aborted) return;
+    /** @type {QuestionStatus} */
+    let status = this.#stream;
+    if (this.#failure) status = { state: "reconnecting", reason: String(this.#failure.error), error: this.#failure.error };
+    else if (this.#isStale && status.state === "live") status = { state: "replaying" };
+    if (status.state !== this.status.state || status.reason !== this.status.reason) this.#setStatus(status);
+  }
+
+  /** @param {QuestionStatus} status */
+  #setStatus(status) {
+    this.status = status;
+    queueMicrotask(() => this.#options.onStatus?.(status));
   }
 }
 
@@ -177,7 +393,9 @@ export class RelayClient {
   #unverifiedModule;
   #token;
   #agent;
-  /** The clients that carry the subscriptions from `subscribe`. @type {Set<RelayClient>} */
+  /** @type {ClientOptions["WebSocket"]} */
+  #WebSocket;
+  /** The subscriptions from `subscribe` and `watchQuestions`. @type {Set<RelayClient | QuestionWatcher>} */
   #children = new Set();
   #isChild = false;
   /** Carries commands if the client has only such subscriptions. @type {{client: RelayClient, requests: number} | undefined} */
@@ -205,7 +423,7 @@ export class RelayClient {
   #listeners = new Set();
 
   /** @param {ClientOptions} [options] */
-  constructor({ url, token = "", agent = "browser" } = {}) {
+  constructor({ url, token = "", agent = "browser", WebSocket } = {}) {
     if (url === undefined) {
       // Bundlers take `import.meta.url` inside `new URL` for an import. Some replace it with a `file:` address.
       this.#unverifiedModule = import.meta.url;
@@ -216,10 +434,12 @@ export class RelayClient {
     this.#url.pathname = this.#url.pathname.replace(/\/?$/, "/");
     this.#token = typeof token === "function" ? token : () => token;
     this.#agent = agent;
+    this.#WebSocket = WebSocket;
   }
 
   /** Follows the relay's events until `close` is called. Replaces an earlier `connect`. @param {Subscription} [subscription] */
   connect(subscription = {}) {
+    this.#requireWebSocket();
     this.#subscription = subscription;
     this.cursor = subscription.cursor ?? "now";
     this.#uncovered.clear();
@@ -237,8 +457,8 @@ export class RelayClient {
    */
   subscribe(subscription) {
     const child = this.#newChild();
-    this.#children.add(child);
     child.connect(subscription);
+    this.#children.add(child);
     return {
       get status() {
         return child.status;
@@ -247,6 +467,29 @@ export class RelayClient {
         return child.cursor;
       },
       close: () => void (this.#children.delete(child) && child.close()),
+    };
+  }
+
+  /**
+   * Keeps a list of the open questions up to date, through reconnects and gaps. It has its own WebSocket.
+   * @param {Selection & QuestionWatchOptions} [options] `filter` applies to the `attention.requested` events.
+   * @returns {QuestionWatch}
+   */
+  watchQuestions(options = {}) {
+    this.#requireWebSocket();
+    const watcher = new QuestionWatcher(this.#newChild(), options);
+    this.#children.add(watcher);
+    return {
+      get questions() {
+        return [...watcher.questions];
+      },
+      get incomplete() {
+        return watcher.incomplete;
+      },
+      get status() {
+        return watcher.status;
+      },
+      close: () => void (this.#children.delete(watcher) && watcher.close()),
     };
   }
 
@@ -321,8 +564,15 @@ export class RelayClient {
     }
   }
 
+  /** Returns the WebSocket class, or throws if there is none. */
+  #requireWebSocket() {
+    const found = this.#WebSocket ?? globalThis.WebSocket;
+    if (!found) throw new TypeError(WEBSOCKET_REQUIRED);
+    return /** @type {typeof WebSocket} */ (found);
+  }
+
   #newChild() {
-    const child = new RelayClient({ url: this.#url, token: this.#token, agent: this.#agent });
+    const child = new RelayClient({ url: this.#url, token: this.#token, agent: this.#agent, WebSocket: this.#WebSocket });
     child.#unverifiedModule = this.#unverifiedModule;
     child.#isChild = true;
     return child;
@@ -419,7 +669,8 @@ export class RelayClient {
       // Browsers cannot set headers on a WebSocket.
       const url = this.#address("socket", { access_token: token || null, page_key: key });
       url.protocol = url.protocol.replace("http", "ws");
-      socket = new WebSocket(url);
+      const Socket = this.#requireWebSocket();
+      socket = new Socket(url.href);
     } catch (error) {
       if (!signal.aborted) this.#retry(String(error));
       return;
@@ -450,9 +701,12 @@ export class RelayClient {
       if (downloads && message.type === "hello" && !signal.aborted)
         this.#download(socket, monitor, token, signal).then(() => signal.aborted || subscribe());
     };
-    socket.onclose = ({ reason }) => {
+    const onEnd = (reason = "") => {
       if (!signal.aborted) this.#retry(reason || (this.#socket ? "connection-lost" : "cannot-connect"));
     };
+    socket.onclose = ({ reason }) => onEnd(reason);
+    // Node.js 22 reports a failed connection only here, and `ws` throws an error that has no handler.
+    socket.onerror = () => onEnd();
   }
 
   /** Prepares for a resume, which sends the events since the cursor again. */
@@ -512,7 +766,7 @@ export class RelayClient {
 
   /** @param {RelayEvent} event @param {string} json */
   #deliver(event, json) {
-    const key = JSON.stringify([event.session, event.source, event.id]);
+    const key = eventKey(event);
     const isRepeat = this.#repeats.delete(key) || this.#acks.has(key);
     // A command's own subscription delivers its acknowledgement at once. A stream that is behind sends it again later.
     if (ACK_TYPES.includes(event.type) && this.#acks.add(key).size > ACKS_REMEMBERED_MAX) {
@@ -563,9 +817,7 @@ export class RelayClient {
     const signal = this.#restart();
     const open = () => this.#open(reason === "timeout");
     if (reason !== "timeout") this.#key = undefined;
-    const backoff = Math.min(RETRY_MIN_MS * 2 ** this.#failures++, RETRY_MAX_MS);
-    // The random part keeps the clients of a restarted relay from all returning at once.
-    const timer = setTimeout(open, Math.max(minimumMs, backoff * (1 - Math.random() / 2)));
+    const timer = setTimeout(open, Math.max(minimumMs, retryDelay(this.#failures++)));
     signal.addEventListener("abort", () => clearTimeout(timer));
     globalThis.addEventListener?.("online", open, { signal });
     this.#verifyDefaultUrl();
@@ -614,10 +866,31 @@ export class RelayClient {
         resolve(message);
       };
       const listener = (/** @type {Message} */ message) => matches(message) && finish(message);
-      const timer = setTimeout(finish, deadline - performance.now());
+      const timer = setTimeout(finish, delayUntil(deadline));
       this.#listeners.add(listener);
     });
   }
+}
+
+/** Returns the milliseconds before the next attempt. @param {number} failures */
+function retryDelay(failures) {
+  // The random part keeps the clients of a restarted relay from all returning at once.
+  return Math.min(RETRY_MIN_MS * 2 ** failures, RETRY_MAX_MS) * (1 - Math.random() / 2);
+}
+
+/** Returns the delay until a value of `performance.now()`, within the range of `setTimeout`. @param {number} time */
+function delayUntil(time) {
+  return Math.min(Math.max(time - performance.now(), 0), 2 ** 31 - 1);
+}
+
+/** Returns whether the relay lacks the route or refuses the filter. @param {unknown} error */
+function isPermanent(error) {
+  return error instanceof RelayError && (error.status === 404 || ["invalid-filter", "limit-exceeded"].includes(error.code ?? ""));
+}
+
+/** @param {RelayEvent} event */
+function eventKey({ session, source, id }) {
+  return JSON.stringify([session, source, id]);
 }
 
 /** @param {string} token @returns {Record<string, string>} */

@@ -28,4 +28,21 @@ export async function checkTypes(client: RelayClient, error: RelayError): Promis
   return [(await client.command({ type: "control.pause", session: "s" })).state, error.status];
 }
 
+interface ToolData {
+  tool: string;
+}
+
+/** Only the compiler checks this function. */
+export function checkAttributes(client: RelayClient, event: RelayEvent, data: ToolData, severity: string): RelayEvent {
+  const names: (string | undefined)[] = [event.run, event.step, event.subject, event.cause, event.severity, event.capture];
+  // @ts-expect-error An epoch is a number.
+  names.push(event.epoch);
+  // @ts-expect-error An extension attribute can have any type.
+  names.push(event.team);
+  client.watchQuestions({ onChange: (questions) => questions.map(({ event }) => event.session.length) }).close();
+  // Code from when these attributes were `unknown` casts them, and builds events from loosely typed values.
+  names.push((event.data as ToolData).tool, event.severity as string);
+  return { id: "e1", type: "tool.requested", time: "now", source: "test", agent: "coder", severity, data };
+}
+
 Object.assign(window, { shown, follow, createWithoutUrl, CopiedClient });
