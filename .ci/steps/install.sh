@@ -10,7 +10,9 @@ eslint_version=9.39.5
 typescript_version=5.9.3
 bun_types_version=1.4.5
 codex_version=0.177.3
-agents_node=nodejs=22.22.3
+node_22=nodejs=22.22.3
+ws_version=8.23.4
+ws_types_version=8.18.2
 qwen_code_version=0.24.4
 gemini_cli_version=0.72.0
 eventsource_version=4.1.1
@@ -120,7 +122,7 @@ reference_relay() {
 
 # Installs what the ignored tests need, except the real agents and Firefox.
 test_tools() {
-    steps packages test_data conda_programs new_nats python node_packages reference_relay
+    steps packages test_data conda_programs new_nats python node_packages node_clients reference_relay
 }
 
 python() {
@@ -145,6 +147,14 @@ node_packages() {
     npm install --prefix target/ci/vite --silent --no-audit --no-fund "vite@$vite_version"
 }
 
+# Installs the two WebSockets with which the npm client is tested outside a browser: Node.js 22's own, and ws.
+node_clients() {
+    steps packages
+    conda_install node22 "$node_22"
+    npm install --prefix target/ci/ws --silent --no-audit --no-fund "ws@$ws_version" "@types/ws@$ws_types_version" \
+        "@types/node@$node_types_version"
+}
+
 # Installs the Codex CLI. Only its test runs it, in a network namespace that has nothing but loopback.
 codex() {
     steps packages
@@ -156,7 +166,7 @@ codex() {
 # Installs Qwen Code and Gemini CLI, with the newer Node.js that they need. They run only as Codex does.
 agents() {
     local prefix=$PWD/target/ci/agents
-    conda_install agents "$agents_node"
+    conda_install agents "$node_22"
     PATH=$prefix/bin:$PATH npm install --global --prefix "$prefix" --silent --no-audit --no-fund \
         "@qwen-code/qwen-code@$qwen_code_version" "@google/gemini-cli@$gemini_cli_version"
 }

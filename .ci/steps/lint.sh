@@ -8,7 +8,7 @@ format() {
 
 # Scripts that predate these checks are exempt: see ruff.toml.
 lint_scripts() {
-    steps python node_packages
+    steps python node_packages node_clients
     "$AEP_PYTHON" -m ruff check --no-cache
     "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/*.py docs/examples/*.py
     local modules=$PWD/target/ci/axe/node_modules
@@ -18,11 +18,20 @@ lint_scripts() {
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs tests/auth/provider.mjs \
         tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs \
-        tests/sessions/cut_early.mjs
+        tests/sessions/cut_early.mjs tests/interop/node docs/examples
     # The script is checked beside the packages that it imports.
     cp tests/auth/provider.mjs target/ci/oidc/
     (cd target/ci/oidc && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
         --target esnext provider.mjs)
+    # These are checked against the npm package's declarations, without the types of a browser.
+    local project=target/ci/ws/project
+    rm -rf "$project"
+    mkdir "$project"
+    cp docs/examples/*.mjs tests/interop/node/*.mjs "$project/"
+    .ci/pack-client 0.0.0 "$project"
+    npm install --prefix "$project" --offline --silent --no-audit --no-fund "./$project/aep-relay-client-0.0.0.tgz"
+    (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
+        --target es2023 --lib es2023 --types node ./*.mjs)
 }
 
 lint_ci() {

@@ -38,6 +38,7 @@ mod kubernetes;
 mod load;
 #[cfg(feature = "client")]
 mod namespace;
+mod node;
 #[cfg(feature = "client")]
 mod notify;
 mod openapi;

@@ -99,6 +99,12 @@ impl Program {
         lines
     }
 
+    /// Sends SIGTERM, without waiting for the program to end.
+    #[allow(dead_code, reason = "not every suite that includes this file signals a program")]
+    pub fn terminate(&self) {
+        crate::support::program::signal(self.child.id(), "TERM");
+    }
+
     /// Ends it without a chance to tidy up.
     pub fn kill(&mut self) {
         let _ = self.child.kill();

@@ -1,0 +1,144 @@
+//! The manual's Python agent, `docs/examples/ask.py`, and its approval bot, `docs/examples/approve.mjs`.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::{ROOT, next_with, node_22};
+use crate::python;
+use crate::support::port::free_port;
+use crate::support::program::expect_success;
+use crate::support::*;
+use crate::tool::{self, Program};
+
+fn example(interpreter: &Path, relay: &Relay, script: &Path, arguments: &[&str]) -> Command {
+    let mut command = tool::command(interpreter, relay);
+    command.arg(script).args(arguments);
+    command.env("AEP_URL", format!("http://{}", relay.address())).env("AEP_TOKEN", "sesame");
+    command
+}
+
+fn agent(relay: &Relay, session: &str, tool: &str) -> Command {
+    example(&python::interpreter(), relay, &Path::new(ROOT).join("docs/examples/ask.py"), &[session, tool])
+}
+
+/// Waits until the session has an answerable question, and returns its id.
+#[track_caller]
+fn await_answerable(relay: &Relay, session: &str) -> String {
+    let mut listed = Value::Null;
+    wait_until("the question is answerable", || {
+        listed = relay.get(&format!("/questions?session={session}")).json()["questions"][0].clone();
+        listed["answerable"] == true
+    });
+    listed["event"]["id"].as_str().unwrap().to_owned()
+}
+
+/// Starts the agent, and waits until its question is answerable.
+#[track_caller]
+fn ask(relay: &Relay, session: &str, tool: &str) -> Program {
+    let program = Program::start(&mut agent(relay, session, tool));
+    await_answerable(relay, session);
+    program
+}
+
+/// Sends a command, and returns the type of the agent's acknowledgement.
+#[track_caller]
+fn send(relay: &Relay, command: &EventBuilder) -> Value {
+    let mut sender = Ws::consumer(relay, r#"{"type":["control.accepted","control.rejected"]}"#);
+    sender.text(command.build());
+    sender.json()["type"].take()
+}
+
+/// Starts a relay with a stored history. Strict validation checks the examples' events.
+fn relay_with_history(port: u16, directory: &Path) -> Relay {
+    Relay::start(|options| {
+        options.token("sesame").env("AEP_PORT", port).env("AEP_VALIDATE", "strict");
+        options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.join("data").display());
+    })
+}
+
+#[test]
+#[ignore = "needs the Python SDK"]
+fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
+    let port = free_port();
+    let directory = scratch_directory("ask");
+    let mut relay = relay_with_history(port, &directory);
+    let denied = ask(&relay, "denied", "deploy");
+    let cancelled = ask(&relay, "cancelled", "deploy");
+
+    relay.term();
+    relay = relay_with_history(port, &directory);
+    let id = await_answerable(&relay, "denied");
+    let answer = |subject: &str, data: &str| {
+        send(&relay, &command("control.attention.respond", "denied").text("subject", subject).data(data))
+    };
+    assert_eq!(answer("another-question", r#"{"answer":{"option":"allow"}}"#), "control.rejected");
+    for invalid in ["{}", r#"{"answer":"allow"}"#, r#"{"answer":{"option":"maybe"}}"#, r#"{"answer":{"option":[]}}"#] {
+        assert_eq!(answer(&id, invalid), "control.rejected", "{invalid}");
+    }
+    assert_eq!(answer(&id, r#"{"answer":{"option":"deny"}}"#), "control.accepted");
+    assert_eq!(denied.rest(), ["deny"]);
+
+    relay.kill();
+    relay = relay_with_history(port, &directory);
+    await_answerable(&relay, "cancelled");
+    assert_eq!(send(&relay, &command("control.cancel", "cancelled").data(r#"{"scope":"run"}"#)), "control.accepted");
+    assert_eq!(cancelled.rest(), ["cancelled"]);
+    assert_eq!(relay.get("/questions").json()["questions"], json!([]));
+    assert!(relay.get("/history?session=cancelled").text().contains("run.cancelled"));
+
+    let output = agent(&relay, "s", "deploy").env("AEP_TOKEN", "wrong").output().unwrap();
+    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("AEP_TOKEN"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs the Python SDK, Node.js 22, npm and TypeScript"]
+fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
+    let node = node_22();
+    let project = scratch_directory("approve");
+    let script = project.join("approve.mjs");
+    fs::copy(Path::new(ROOT).join("docs/examples/approve.mjs"), &script).unwrap();
+    expect_success(Command::new(Path::new(ROOT).join(".ci/pack-client")).arg("1.0.0").arg(&project));
+    let mut npm = Command::new("npm");
+    npm.args(["install", "--offline", "--no-audit", "--no-fund", "--prefix"]).arg(&project);
+    expect_success(npm.arg(project.join("aep-relay-client-1.0.0.tgz")));
+
+    let port = free_port();
+    let mut relay = relay_with_history(port, &project);
+    let log = project.join("log");
+    let start_bot = |relay: &Relay| {
+        Program::start(example(&node, relay, &script, &["test", "lint"]).stderr(File::create(&log).unwrap()))
+    };
+    let expect_approval = |bot: &mut Program, agent: Program, session: &str| {
+        assert_eq!(agent.rest(), ["allow"]);
+        let line = next_with(bot, "state");
+        assert_eq!((&line["session"], &line["state"]), (&json!(session), &json!("accepted")));
+    };
+    let _for_a_person = ask(&relay, "risky", "deploy");
+    let mut bot = start_bot(&relay);
+    wait_until("the bot is live", || fs::read_to_string(&log).unwrap().contains("live"));
+    expect_approval(&mut bot, Program::start(&mut agent(&relay, "live", "test")), "live");
+
+    // The bot is killed after it has sent an answer. Its successor repeats that command.
+    let mut slow = Ws::hello(&relay, "emitter", "slow");
+    let request = event("slow", 0).kind("attention.requested").text("subject", "lint");
+    slow.text(request.data(r#"{"kind":"permission","prompt":"Lint?"}"#).build());
+    let first = slow.json();
+    bot.kill();
+    drop(slow);
+    let waiting = ask(&relay, "while-stopped", "lint");
+    relay.term();
+    relay = relay_with_history(port, &project);
+    bot = start_bot(&relay);
+    expect_approval(&mut bot, waiting, "while-stopped");
+    let repeat = Ws::hello(&relay, "emitter", "slow").json();
+    assert_eq!((&repeat["source"], &repeat["id"]), (&first["source"], &first["id"]));
+    relay.publish(&[event("slow", 1).kind("session.ended").build()]);
+
+    relay.kill();
+    relay = relay_with_history(port, &project);
+    assert_eq!(Program::start(&mut agent(&relay, "after-crash", "test")).rest(), ["allow"]);
+    await_answerable(&relay, "risky");
+}
