@@ -8,8 +8,10 @@ use std::sync::Arc;
 use super::record::ConnKey;
 use crate::base::aged_map::AgedMap;
 use crate::limits::LISTED_NAME_BYTES_MAX;
+use crate::relay::error::Code;
 use crate::relay::frames::message;
 use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::claim::Control;
 use crate::relay::mail::cluster::{ClaimDetails, RosterQuery};
 use crate::relay::mail::share::Sizes;
 use crate::wire::json::{self, Value};
@@ -155,6 +157,19 @@ impl ClaimTable {
         let newest = || all().max_by_key(|(_, held)| held.details.client.as_ref().map(ClientTag::since_ms));
         let restored = if regular.peek().is_none() { newest() } else { None };
         regular.chain(restored).map(|(holder, _)| holder)
+    }
+
+    /// Returns the error that a command of the type `kind` would get in a session.
+    pub(super) fn refusal(&self, session: &str, kind: &str) -> Option<Code> {
+        let mut holders = self.holders(session);
+        let Some(held) = holders.next().and_then(|holder| self.by_holder.get(&holder)) else {
+            return Some(Code::NoRoute);
+        };
+        if holders.next().is_some() {
+            return Some(Code::Ambiguous);
+        }
+        let declared = json::value_at(&held.details.members, 0).and_then(|members| members.present("control"));
+        (!Control::new(declared.map(|control| control.text)).accepts(kind)).then_some(Code::Unsupported)
     }
 
     /// Returns each claim's connection, session and details, and whether it is a restored one.

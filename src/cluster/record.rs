@@ -96,7 +96,13 @@ pub(super) enum ClusterNote {
         disconnected: Option<ClientTag>,
     },
     /// The writer has repeated all its claims since the record with this sequence number.
-    Announced { after: u64 },
+    Announced {
+        after: u64,
+        /// The key of the principal that asks the writer's next question on this topic. `after` is then 0, so that older
+        /// relays ignore the note, whereas they would count a note of a new kind as invalid.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        asker: Option<u64>,
+    },
     /// The relay `instance` has stopped or fallen silent. Its claims end.
     Gone { instance: u64 },
     /// The attachment is a JSON object with the connection's members of a roster entry.

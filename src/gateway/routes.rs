@@ -31,7 +31,7 @@ const METRICS: Path<OwnEndpoint> = Path {
 
 /// The patterns and metric labels of the protocols' routes whose row says `Endpoint::Other`, because that released enum
 /// has no member for them.
-const ROUTE_LABELS: &[(&str, RouteLabel)] = &[("/history", RouteLabel::History)];
+const ROUTE_LABELS: &[(&str, RouteLabel)] = &[("/history", RouteLabel::History), ("/questions", RouteLabel::Questions)];
 
 pub(crate) fn route_label(path: &str) -> Option<RouteLabel> {
     ROUTE_LABELS.iter().find(|(pattern, _)| routes::segment(pattern, path).is_some()).map(|(_, label)| *label)

@@ -42,6 +42,8 @@ pub enum ActivityEndpoint {
     History,
     /// `DELETE /history`
     Erase,
+    /// `GET /questions`
+    Questions,
 }
 
 pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
@@ -82,6 +84,11 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
         label: metrics::Endpoint::Other,
         methods: &[("GET", Auth::Token, ActivityEndpoint::History), ("DELETE", Auth::Token, ActivityEndpoint::Erase)],
     },
+    Path {
+        pattern: "/questions",
+        label: metrics::Endpoint::Other,
+        methods: &[("GET", Auth::Token, ActivityEndpoint::Questions)],
+    },
 ];
 
 /// Refuses a scoped token that lacks the grant for an endpoint. Published events are checked later, one by one.
@@ -91,7 +98,9 @@ pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -
         ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
         // The grants that these need depend on the query, so their handlers check them.
         ActivityEndpoint::History | ActivityEndpoint::Erase => None,
-        ActivityEndpoint::Stream => grants.read.is_empty().then_some(AccessRefusal::NotGranted(NO_READ)),
+        ActivityEndpoint::Stream | ActivityEndpoint::Questions => {
+            grants.read.is_empty().then_some(AccessRefusal::NotGranted(NO_READ))
+        }
         ActivityEndpoint::Socket => grants
             .is_empty()
             .then_some(AccessRefusal::NotGranted("the token has no permission to publish, read or send commands")),

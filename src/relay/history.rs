@@ -1,5 +1,6 @@
-//! `GET /history` on the client's core: checks the request, queries every owner and merges the results
-//! (`docs/reference/protocol-activity.md` §11). `replay/history.rs` reads the stores.
+//! `GET /history` and `GET /questions` on the client's core: checks the request, queries every owner and merges the
+//! results (`docs/reference/protocol-activity.md` §11, §12). `replay/history.rs` reads the stores, and
+//! `owner/question_list.rs` the open questions.
 //!
 //! An archive lists the sessions of all owners in one query, once each owner has reported its arrival number.
 
@@ -13,6 +14,7 @@ use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox, Response};
 use crate::protocol::AccessRefusal;
+use crate::protocol::moment::milliseconds;
 use crate::protocol::owners::{CoreMask, CoreNumbers, Owners};
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
@@ -21,7 +23,9 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Capture, NO_TIME_MS};
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
-use crate::relay::mail::history::{EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing};
+use crate::relay::mail::history::{
+    EventListing, HistoryItems, HistoryQuery, HistoryTarget, QuestionListing, SessionListing,
+};
 use crate::relay::mail::page::{PageMemory, PageRequest, PageRequester};
 use crate::relay::mail::progress::{GapNotices, JointRange, ReadProgress, ReplayPhase};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
@@ -65,14 +69,50 @@ enum HistorySubject {
     Sessions(Option<(u64, u64)>),
     /// A session's events before a key.
     Events(Arc<str>, Option<Key>),
+    /// The open questions. A later page has the timeline id and the arrival number of the previous page's last one.
+    Questions(QuestionListing, Option<(u64, u64)>),
 }
 
 impl HistoryRequest {
-    /// Parses the query string and applies the token's grants.
+    /// Parses the query string of `/history` and applies the token's grants.
     pub(super) fn parse(
         target: Target<'_>,
         bounds: SubscriptionLimits,
         principal: Option<&Principal>,
+    ) -> Result<Self, Response> {
+        Self::parse_with(target, bounds, principal, |session, before| match session {
+            Some(session) => {
+                let before = before.map(|text| Key::parse(text).ok_or_else(|| bad_request(BEFORE_RULE)));
+                Ok(HistorySubject::Events(session, before.transpose()?))
+            }
+            None => Ok(HistorySubject::Sessions(before.map(parse_rank).transpose()?)),
+        })
+    }
+
+    /// Parses the query string of `/questions` and applies the token's grants.
+    pub(super) fn parse_questions(
+        target: Target<'_>,
+        bounds: SubscriptionLimits,
+        principal: Option<&Principal>,
+        has_commands: bool,
+    ) -> Result<Self, Response> {
+        let mut commands = Filter::everything();
+        if let Some(principal) = principal {
+            ActivityGrants::of(principal).command.restrict(&mut commands, &mut Capture::None);
+        }
+        let commands = has_commands.then(|| Arc::new(commands));
+        Self::parse_with(target, bounds, principal, |session, before| {
+            let listing = QuestionListing { session, commands, ..QuestionListing::default() };
+            Ok(HistorySubject::Questions(listing, before.map(parse_rank).transpose()?))
+        })
+    }
+
+    /// Parses the parameters of both routes. `subject_of` takes `session` and `before`.
+    fn parse_with(
+        target: Target<'_>,
+        bounds: SubscriptionLimits,
+        principal: Option<&Principal>,
+        subject_of: impl FnOnce(Option<Arc<str>>, Option<&str>) -> Result<HistorySubject, Response>,
     ) -> Result<Self, Response> {
         let parameter = |name| target.first_lossy(name).filter(|value| !value.is_empty());
         let mut filter = parameter("filter")
@@ -92,16 +132,7 @@ impl HistoryRequest {
             // An event without a readable time matches neither parameter.
             (since, until) => since.unwrap_or(NO_TIME_MS + 1)..=until.unwrap_or(i64::MAX),
         };
-        let before = parameter("before");
-        let subject = match target.first_lossy("session") {
-            Some(session) => {
-                let before = before.map(|text| Key::parse(&text).ok_or_else(|| bad_request(BEFORE_RULE)));
-                HistorySubject::Events(Arc::from(&*session), before.transpose()?)
-            }
-            None => HistorySubject::Sessions(
-                before.map(|text| parse_rank(&text).ok_or_else(|| bad_request(BEFORE_RULE))).transpose()?,
-            ),
-        };
+        let subject = subject_of(target.first_lossy("session").map(Arc::from), parameter("before").as_deref())?;
         let grants = principal.map(ActivityGrants::of);
         if let Some(grants) = grants {
             let asks_position = limit == 0 && matches!(subject, HistorySubject::Events(..));
@@ -141,10 +172,16 @@ impl HistoryRequest {
 
     /// Returns the first query for an owner.
     fn owner_query(&self, owner: CoreId, owners: &Owners, timeline: &CursorTimeline) -> ReadProgress {
+        // Twice an even share fills most pages, although sessions are not spread evenly.
+        let share_bytes = PAGE_BYTES.min(2 * PAGE_BYTES / owners.cores());
         let mut query = match (&self.subject, self.session_listing(timeline)) {
-            // Twice an even share fills most pages, although sessions are not spread evenly.
-            (_, Some(list)) if !timeline.has_archive() => {
-                self.query(list, PAGE_BYTES.min(2 * PAGE_BYTES / owners.cores()))
+            (_, Some(list)) if !timeline.has_archive() => self.query(list, share_bytes),
+            (HistorySubject::Questions(listing, before), _)
+                if self.limit > 0 && listing.session.as_deref().is_none_or(|name| owners.owner_of(name) == owner) =>
+            {
+                let before = before.map_or(u64::MAX, |(_, arrival)| arrival.saturating_add(timeline.offset()));
+                let bytes_max = if listing.session.is_some() { PAGE_BYTES } else { share_bytes };
+                self.query(HistoryTarget::Questions(QuestionListing { before, ..listing.clone() }), bytes_max)
             }
             (HistorySubject::Events(session, before), _) if owners.owner_of(&**session) == owner => {
                 let listing = EventListing {
@@ -164,9 +201,9 @@ impl HistoryRequest {
     }
 }
 
-fn parse_rank(text: &str) -> Option<(u64, u64)> {
-    let (timeline, rank) = text.split_once('-')?;
-    Some((u64::from_str_radix(timeline, 16).ok()?, rank.parse().ok()?))
+fn parse_rank(text: &str) -> Result<(u64, u64), Response> {
+    let (timeline, rank) = text.split_once('-').unwrap_or_default();
+    u64::from_str_radix(timeline, 16).ok().zip(rank.parse().ok()).ok_or_else(|| bad_request(BEFORE_RULE))
 }
 
 fn bad_request(detail: &'static str) -> Response {
@@ -267,9 +304,17 @@ impl HistoryRequests {
         timeline: &Arc<CursorTimeline>,
     ) {
         while let Some(queue) = self.ready_queue()
-            && let Some((conn, request)) = self.waiting[queue].pop_front()
+            && let Some((conn, mut request)) = self.waiting[queue].pop_front()
         {
-            if matches!(request.subject, HistorySubject::Sessions(Some((id, _))) if id != timeline.id()) {
+            let before = match &mut request.subject {
+                HistorySubject::Sessions(before) => *before,
+                HistorySubject::Events(..) => None,
+                HistorySubject::Questions(listing, before) => {
+                    listing.now_ms = milliseconds(out.time_of_day());
+                    *before
+                }
+            };
+            if before.is_some_and(|(id, _)| id != timeline.id()) {
                 out.respond(conn, bad_request(BEFORE_EXPIRED));
                 continue;
             }
@@ -334,7 +379,8 @@ fn response(running: RunningRequest) -> Response {
     let parts: Vec<Box<HistoryQuery>> = parts.into_iter().flatten().collect();
     let mut body = ObjectWriter::default();
     match request.subject {
-        HistorySubject::Sessions(_) => write_sessions(&mut body, &parts, request.limit, &timeline),
+        HistorySubject::Sessions(_) => write_list(&mut body, "sessions", &parts, request.limit, &timeline),
+        HistorySubject::Questions(..) => write_list(&mut body, "questions", &parts, request.limit, &timeline),
         HistorySubject::Events(..) => parts.iter().for_each(|part| write_events(&mut body, part, timeline.offset())),
     }
     if parts.iter().any(|part| part.found.has_damage) {
@@ -350,14 +396,23 @@ fn response(running: RunningRequest) -> Response {
         let on_disk = part.until.filter(|_| timeline.has_archive() && !timeline.is_shared());
         on_disk.map(|arrival| arrival.saturating_sub(RECENT_EVENTS)).or(part.cached_after)
     };
-    if let Some(recent) = parts.iter().map(|part| recent(part)).collect::<Option<Vec<_>>>() {
+    if !matches!(request.subject, HistorySubject::Questions(..))
+        && let Some(recent) = parts.iter().map(|part| recent(part)).collect::<Option<Vec<_>>>()
+    {
         body.string("recent_cursor", &timeline.cursor(recent.into_iter()).text());
     }
     let fields = vec![("cache-control", Cow::Borrowed("no-store")), ("vary", Cow::Borrowed("accept-encoding"))];
     json_response(200, fields, body.finish())
 }
 
-fn write_sessions(body: &mut ObjectWriter, parts: &[Box<HistoryQuery>], limit: usize, timeline: &CursorTimeline) {
+/// Merges the owners' items by rank, and writes them as the member `name`.
+fn write_list(
+    body: &mut ObjectWriter,
+    name: &str,
+    parts: &[Box<HistoryQuery>],
+    limit: usize,
+    timeline: &CursorTimeline,
+) {
     // The merged list is complete only down to the last item of an owner that has more.
     let unfinished = parts.iter().filter(|part| part.found.has_more);
     let complete_from = unfinished.filter_map(|part| part.found.items.last()).map(|(rank, _)| *rank).max();
@@ -373,7 +428,7 @@ fn write_sessions(body: &mut ObjectWriter, parts: &[Box<HistoryQuery>], limit: u
     items.truncate(count);
     let next = items.last().filter(|_| count < all || complete_from.is_some());
     let next = next.map(|(rank, _)| format!("{:x}-{}", timeline.id(), rank.saturating_sub(timeline.offset())));
-    body.raw("sessions", &json::array(items.iter().map(|(_, item)| item)));
+    body.raw(name, &json::array(items.iter().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());
 }
 

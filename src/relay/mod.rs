@@ -34,6 +34,7 @@ pub(crate) mod lapsed_claims;
 pub(crate) mod mail;
 pub(crate) mod owner;
 pub(crate) mod party;
+pub(crate) mod questions;
 pub(crate) mod reader;
 pub(crate) mod replay;
 pub mod shared;
@@ -280,8 +281,13 @@ impl Relay {
                 Verdict::Later
             }
             ActivityEndpoint::Erase => self.erase(conn, request.target, principal),
-            ActivityEndpoint::History => {
-                match HistoryRequest::parse(request.target, SubscriptionLimits::of(&self.shared.limits), principal) {
+            ActivityEndpoint::History | ActivityEndpoint::Questions => {
+                let limits = SubscriptionLimits::of(&self.shared.limits);
+                let parsed = match endpoint {
+                    ActivityEndpoint::History => HistoryRequest::parse(request.target, limits, principal),
+                    _ => HistoryRequest::parse_questions(request.target, limits, principal, self.shared.control),
+                };
+                match parsed {
                     Ok(request) => {
                         self.request_history(conn, request);
                         Verdict::Later
@@ -329,6 +335,9 @@ impl Relay {
             self.owner.note_time(out.out().now());
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
             self.inflow.record_processed(largest);
+        }
+        if self.owner.questions_due().is_some_and(|due| due.is_due(out.out().now())) {
+            self.owner.maintain_questions(out.out());
         }
         self.send_outgoing(out);
     }
@@ -456,6 +465,7 @@ impl Protocol for Relay {
         let earlier =
             |one: Option<Deadline>, other| one.zip(other).map(|(one, other)| one.min(other)).or(one).or(other);
         let own = earlier(self.allowances.next_at(), self.reader.next_deadline());
+        let own = earlier(own, self.owner.questions_due());
         self.cluster.as_ref().map_or(own, |cluster| earlier(own, cluster.next_deadline()))
     }
 

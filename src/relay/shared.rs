@@ -25,6 +25,8 @@ use crate::wire::json::ObjectWriter;
 use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
 use crate::relay::mail::spare::SpareBatches;
+use crate::relay::questions::QuestionTable;
+use crate::relay::questions::claims::WaitingClaims;
 use crate::relay::siblings::SiblingTable;
 use budgets::Budgets;
 use owner_status::{CacheAligned, OwnerStatus};
@@ -86,6 +88,7 @@ pub struct Counts {
     /// Indexed by core.
     spare_batches: Box<[SpareBatches]>,
     pub(crate) lapsed_claims: LapsedClaims,
+    pub(crate) waiting_claims: WaitingClaims,
     pub(crate) siblings: SiblingTable,
 }
 
@@ -131,10 +134,16 @@ impl Shared {
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
                 spare_batches: (0..cores).map(|_| SpareBatches::default()).collect(),
                 lapsed_claims: LapsedClaims::default(),
+                waiting_claims: WaitingClaims::default(),
                 siblings: SiblingTable::default(),
             }),
             limits,
         }
+    }
+
+    /// Creates an empty table for one owner's open questions.
+    pub(crate) fn new_question_table(&self) -> QuestionTable {
+        QuestionTable::new(&self.limits, self.owners.cores(), self.counts.waiting_claims.clone())
     }
 
     /// Returns a copy with new settings that shares the same counters.

@@ -25,6 +25,12 @@ pub(crate) fn zoned_unix_ms(text: &str) -> Option<i64> {
     rfc3339::unix_ms(text).or_else(|| parse_other_notation(text, ""))
 }
 
+/// Parses a deadline like [`unix_ms`]. One without a zone may be a local time, so it is read in the zone where it passes
+/// last.
+pub(crate) fn latest_unix_ms(text: &str) -> Option<i64> {
+    rfc3339::unix_ms(text).or_else(|| parse_other_notation(text, "-12:00"))
+}
+
 /// Gives `default_zone` to a time that has none. An empty zone makes such a time invalid.
 fn parse_other_notation(text: &str, default_zone: &str) -> Option<i64> {
     if text.len() > TEXT_BYTES_MAX {

@@ -21,6 +21,7 @@ mod oidc;
 mod origins;
 mod placeholders;
 mod providers;
+mod questions;
 mod recipes;
 mod renewal;
 mod rules;

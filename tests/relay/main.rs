@@ -50,6 +50,7 @@ mod opening;
 #[cfg(feature = "client")]
 mod operator;
 mod page;
+mod questions;
 mod readme;
 mod receiving;
 mod released_api;

@@ -76,6 +76,7 @@ impl ClusterNode {
         let index = self.view.base + stored.sequence;
         if record.instance == self.context.instance
             && let Some(runs) = self.writer.on_returned(record.number, &stored.payload)
+            && !self.view.questions.expects_question()
         {
             let mut arrival = first_arrival(index);
             for run in runs {
@@ -87,10 +88,16 @@ impl ClusterNode {
         }
         for (arrival, line) in record.lines(index) {
             let applied = match line {
-                RecordLine::Event(_) => {
-                    line.event(&mut self.parser).map(|event| self.cores.event(event, arrival, None))
+                RecordLine::Event(_) => line.event(&mut self.parser).map(|event| {
+                    match self.view.questions.take_asker(record.instance, stored, &event) {
+                        0 => self.cores.event(event, arrival, None),
+                        asker => self.cores.question(event, arrival, asker),
+                    }
+                }),
+                RecordLine::Note(note, attachment) => {
+                    self.view.questions.on_note(record.instance, stored, &note);
+                    self.apply_note(record.instance, note, attachment, arrival)
                 }
-                RecordLine::Note(note, attachment) => self.apply_note(record.instance, note, attachment, arrival),
                 RecordLine::Invalid => None,
             };
             self.context.metrics.cluster_rejected.add(u64::from(applied.is_none()));
@@ -119,7 +126,7 @@ impl ClusterNode {
                 view.members.on_beat(from, &id, lag_ms);
                 self.probe_own(probe.into_iter(), None);
             }
-            ClusterNote::Announced { after } if after >= view.first => view.members.on_announced(from),
+            ClusterNote::Announced { after, .. } if after >= view.first => view.members.on_announced(from),
             ClusterNote::Gone { instance } => {
                 view.members.remove(instance);
                 // This relay was only paused or cut off. The agents that are still connected get their claims back.

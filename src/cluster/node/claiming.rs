@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use super::dispatch::CoreDispatch;
 use super::{AfterWrite, ClusterNode};
 use crate::cluster::ClusterContext;
 use crate::cluster::claims::ClaimHolder;
@@ -112,19 +113,22 @@ impl ClusterNode {
 
     pub(super) fn on_unclaim(&mut self, holder: ClaimHolder, session: &str, lapsed: bool) {
         if let Some(client) = self.view.claims.end(holder, session).filter(|_| lapsed) {
-            lapse(&self.context, &client, &[session], self.commands.stream_ms());
+            lapse(&self.context, &mut self.cores, &client, &[session], self.commands.stream_ms());
         }
     }
 
     /// Ends the claims on a relay that has stopped or fallen silent.
     pub(super) fn on_relay_gone(&mut self, instance: u64) {
         let now_ms = self.commands.stream_ms();
-        self.view.claims.end_relay(instance, |client, sessions| lapse(&self.context, client, sessions, now_ms));
+        self.view
+            .claims
+            .end_relay(instance, |client, sessions| lapse(&self.context, &mut self.cores, client, sessions, now_ms));
     }
 }
 
 /// Remembers claims for their client's return, or restores them if it has already reconnected to this relay.
-fn lapse(context: &ClusterContext, client: &ClientTag, sessions: &[&str], now_ms: u64) {
+fn lapse(context: &ClusterContext, cores: &mut CoreDispatch, client: &ClientTag, sessions: &[&str], now_ms: u64) {
+    sessions.iter().for_each(|session| cores.lapsed(session, client));
     if let Some(offer) = context.shared.counts.lapsed_claims.lapse(client, sessions, now_ms) {
         context.post(offer.to.0, RelayNotice::ClaimsLapsed(offer));
     }

@@ -8,6 +8,8 @@ use crate::cluster::ClusterContext;
 use crate::cluster::writer::EventRun;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::Event;
+use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::claim::LapsedClaim;
 use crate::relay::mail::cluster::{ByteCount, ClusterMail, FeedItem};
 use crate::relay::mail::{OwnedBatch, Receipt, Routed};
 
@@ -54,6 +56,21 @@ impl CoreDispatch {
             OwnedBatch { first_tick: tick, arrival: arrival - 1, routed, acknowledge, ..OwnedBatch::default() };
         owned.batch.push(event);
         items.push(FeedItem::Events(Box::new(owned)));
+    }
+
+    /// Queues a question of the principal with the key `asker`. It follows a note, so it begins a batch.
+    pub(super) fn question(&mut self, event: Event<'_>, arrival: u64, asker: u64) {
+        self.event(event, arrival, None);
+        let owner = self.context.shared.owners.owner_of(event.session().unwrap_or_default());
+        if let Some(FeedItem::Events(owned)) = self.items[usize::from(owner.0)].last_mut() {
+            owned.asker = asker;
+        }
+    }
+
+    /// Tells a session's owner which client has lost its claim, in case the session has a question.
+    pub(super) fn lapsed(&mut self, session: &str, client: &ClientTag) {
+        let claim = LapsedClaim { session: session.into(), client: client.key().into() };
+        self.push(self.context.shared.owners.owner_of(session), FeedItem::Lapsed(Box::new(claim)));
     }
 
     /// Queues events that this relay published. `arrival` is the first event's number.

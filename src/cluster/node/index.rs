@@ -1,4 +1,5 @@
-//! Indexes the records that are too old for the cores' buffers. Only their sessions and cursor tags matter.
+//! Indexes the records that are too old for the cores' buffers. Only their sessions, open questions and cursor tags
+//! matter.
 
 use super::ClusterNode;
 use crate::cluster::archive::catalog::StreamNumbering;
@@ -31,9 +32,12 @@ impl ClusterNode {
         for (arrival, line) in record.lines(self.view.base + stored.sequence) {
             if let RecordLine::Note(note, _) = &line {
                 self.view.issuers.on_note(record.instance, note, (stored.sequence, stored.time_ms));
+                self.view.questions.on_note(record.instance, stored, note);
             }
             if let Some(event) = line.event(&mut self.parser) {
                 catalog.add(&event, arrival);
+                let asker = self.view.questions.take_asker(record.instance, stored, &event);
+                self.view.questions.index(&self.context.shared, &event, arrival, asker);
             }
         }
     }
@@ -47,6 +51,7 @@ impl ClusterNode {
     /// Ends indexing, before the refill's first record, which has the sequence number `first`.
     pub(super) fn finish_index(&mut self, first: u64) {
         self.advance_catalog(first);
+        self.hand_over_questions();
         self.may_write = true;
         // The writer resends a record that was only indexed, and that copy must not count as a repeat.
         self.view.continuity = ContinuityCheck::default();
@@ -59,6 +64,7 @@ impl ClusterNode {
     fn advance_catalog(&mut self, sequence: u64) {
         if self.view.sequence == 0 {
             self.context.catalog().restart(StreamNumbering(self.view.base), sequence);
+            self.view.questions.restart(&self.context.shared);
         } else if sequence > self.view.sequence + 1 {
             self.on_hole(sequence);
         }

@@ -7,6 +7,7 @@ mod cursors;
 mod dispatch;
 mod health;
 mod index;
+mod questions;
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::ControlFlow;
@@ -32,12 +33,13 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::error::Code;
 use crate::relay::event::Parser;
 use crate::relay::mail::cluster::{
-    ByteCharge, ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery,
+    ByteCharge, ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamRead,
 };
 use crate::relay::mail::{OwnedBatch, Receipt};
 use claiming::{ClaimChange, ClaimantNews};
 use dispatch::CoreDispatch;
 use health::HealthMonitor;
+use questions::StreamQuestions;
 
 const TICK: Duration = Duration::from_millis(250);
 const TICKS_PER_BEAT: u32 = 4;
@@ -68,6 +70,8 @@ enum AfterWrite {
 enum ClaimQuery {
     Route(u64),
     Roster(CoreId, RosterQuery),
+    /// An owner's page of questions.
+    Routes(CoreId, Box<StreamRead>),
 }
 
 /// What this relay has learned from the stream. A gap discards most of it.
@@ -89,6 +93,7 @@ struct StreamView {
     /// The arrival number up to which the cores have been told to drop events.
     expired: u64,
     claims: ClaimTable,
+    questions: StreamQuestions,
     /// Whether this relay's `Join` has come back, and whether the cores have also applied everything before it.
     has_read_join: bool,
     has_joined: bool,
@@ -266,6 +271,7 @@ impl ClusterNode {
             ClusterRequest::Roster(query) => self.after_sync(AfterWrite::Query(ClaimQuery::Roster(core, query))),
             ClusterRequest::Sync(fence) => self.after_sync(AfterWrite::Fence(fence)),
             ClusterRequest::Read(read) => drop(self.archive.send((core, *read))),
+            ClusterRequest::Routes(read) => self.queries.push_back(ClaimQuery::Routes(core, read)),
             ClusterRequest::Leave => {
                 self.is_leaving = true;
                 self.writer.then(AfterWrite::Leave);
@@ -275,6 +281,7 @@ impl ClusterNode {
 
     /// Queues a batch. A claim precedes its event, so a consumer that sees the event can send a command in reply.
     fn publish(&mut self, core: CoreId, owned: OwnedBatch, details: &HashMap<ConnId, ClaimDetails>) {
+        let mut askers = questions::asker_notes(&self.context.shared, &owned).into_iter().peekable();
         let (batch, mut claims, mut start) = (Arc::new(owned.batch), owned.claims.iter().peekable(), 0);
         while start < batch.len() {
             let session = batch.event(start).session();
@@ -285,9 +292,14 @@ impl ClusterNode {
                 };
                 self.change_claim(ConnKey::new(core, claim.conn), session.unwrap_or_default(), change);
             }
+            let topic = session.map_or(RecordTopic::Agents, RecordTopic::session);
+            if let Some((_, note)) = askers.next_if(|(index, _)| *index == start) {
+                self.writer.note(topic, &note, None);
+            }
             let limit = claims.peek().map_or(batch.len(), |claim| claim.event as usize);
+            let limit = askers.peek().map_or(limit, |(index, _)| limit.min(*index));
             let end = (start + 1..limit).find(|index| batch.event(*index).session() != session).unwrap_or(limit);
-            self.writer.events(session.map_or(RecordTopic::Agents, RecordTopic::session), &batch, start..end);
+            self.writer.events(topic, &batch, start..end);
             start = end;
         }
     }
@@ -316,6 +328,7 @@ impl ClusterNode {
             Some(ClaimQuery::Roster(core, query)) => {
                 self.context.post(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))
             }
+            Some(ClaimQuery::Routes(owner, read)) => self.add_routes(owner, *read),
             None => {}
         }
         if self.may_write {
@@ -362,7 +375,7 @@ impl ClusterNode {
                 self.is_announcing = false;
                 // The new relay may have begun to read after this relay last stated its tag.
                 self.beat();
-                self.writer.note(RecordTopic::Members, &ClusterNote::Announced { after }, None);
+                self.writer.note(RecordTopic::Members, &ClusterNote::Announced { after, asker: None }, None);
             }
             AfterWrite::Leave => {
                 // A relay whose refill reaches back to this relay's last cursors must also find their tag.

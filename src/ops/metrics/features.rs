@@ -39,6 +39,13 @@ table! {
     /// Sessions that were erased on request.
     sessions_erased: Counter,
 
+    /// Questions that wait for an answer.
+    open_questions: Gauge,
+    /// Age of the oldest open question by its event's time, or 0.
+    oldest_question_seconds: AgeGauge,
+    /// Open questions that were dropped from a full table.
+    questions_dropped: Counter,
+
     /// Events written to the stored history.
     history_events: Counter,
     /// Events that were refused because the stored history could not be written.
@@ -83,6 +90,8 @@ pub(super) mod routes {
         RouteLabel as "endpoint" {
             /// `/history`.
             History => "history",
+            /// `/questions`.
+            Questions => "questions",
         }
     }
 }

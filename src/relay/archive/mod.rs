@@ -8,6 +8,7 @@ mod convert;
 mod disk;
 pub(crate) mod import;
 pub(crate) mod label;
+mod questions;
 mod removal;
 mod timeline;
 mod writeback;
@@ -32,6 +33,7 @@ use crate::relay::mail::erase::Erasure;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::PageRequest;
 use crate::relay::mail::{OwnedBatch, RelayMail};
+use crate::relay::questions::rules::REQUEST;
 use crate::relay::replay::{ReadOutcome, read_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
@@ -102,10 +104,12 @@ impl ArchiveWorker {
         status.set_committed(bounds.last, bounds.disordered);
         shared.set_stored_sessions(database.session_count());
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
-        let mut relays = relays.into_iter().peekable();
-        let first = relays.peek().expect("a relay has at least one core");
+        let mut relays: Vec<_> = relays.into_iter().collect();
+        let first = relays.first().expect("a relay has at least one core");
         let timeline = Arc::new(timeline::begin_process(&mut database, first.owner.timeline())?);
-        relays.for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
+        relays.iter_mut().for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
+        let mut tables: Vec<_> = relays.iter_mut().map(|relay| relay.owner.questions_mut()).collect();
+        questions::restore(&mut database, &mut tables, &shared);
         Ok(Self {
             timeline,
             database,
@@ -165,6 +169,7 @@ impl ArchiveWorker {
             self.tick(now_ms);
         }
         let mut batches = Vec::new();
+        let mut changes = Vec::new();
         let waiting: Vec<_> = self.first.take().into_iter().chain(self.requests.try_iter()).collect();
         let busy_ms = self.busy_ms.filter(|_| waiting.is_empty()).unwrap_or(now_ms);
         self.busy_ms = Some(busy_ms);
@@ -172,6 +177,7 @@ impl ArchiveWorker {
             match request {
                 ArchiveRequest::Write(batch) => batches.push((owner, batch)),
                 ArchiveRequest::Read(reader, request) => self.reads.push_back((owner, reader, request)),
+                ArchiveRequest::Questions(more) => changes.extend(more),
                 ArchiveRequest::Erase(erasure) => {
                     self.write(std::mem::take(&mut batches), now_ms, post);
                     self.begin_erasure(owner, erasure, post);
@@ -183,6 +189,11 @@ impl ArchiveWorker {
             }
         }
         self.write(batches, now_ms, post);
+        if !changes.is_empty() {
+            // A failure leaves the rows of closed questions, which the next start removes.
+            let _unrecorded =
+                self.database.write(|database| changes.iter().try_for_each(|change| database.change_question(change)));
+        }
         self.remove_some(now_ms, post);
         self.publish_removed(post);
         self.shared.set_stored_sessions(self.database.session_count());
@@ -371,5 +382,6 @@ fn incoming<'a>(
         label,
         outline: event.outline().pack(),
         json: event.raw(),
+        is_question: event.kind() == REQUEST,
     })
 }

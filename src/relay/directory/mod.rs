@@ -33,6 +33,7 @@ use crate::relay::directory::holdings::{HOLDING_BYTES, Holdings};
 use crate::relay::directory::recency::Recency;
 use crate::relay::directory::tombstones::Tombstones;
 use crate::relay::event::Event;
+use crate::relay::questions::saved::SavedQuestions;
 
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
 /// counts, with the spare capacity of growing tables.
@@ -125,6 +126,8 @@ pub struct Directory {
     scratch: Vec<u8>,
     /// Set when the core ends, for the snapshot: the timeline of the arrival numbers, and the newest one.
     ending: Option<(Arc<CursorTimeline>, u64)>,
+    /// Set when the core ends, for the snapshot.
+    questions: SavedQuestions,
 }
 
 impl Directory {
@@ -149,6 +152,7 @@ impl Directory {
             charged_from: u64::MAX,
             scratch: Vec::new(),
             ending: None,
+            questions: SavedQuestions::default(),
         }
     }
 
@@ -216,6 +220,14 @@ impl Directory {
     /// Records the timeline and its newest arrival number when the core ends.
     pub(crate) fn set_ending(&mut self, timeline: Arc<CursorTimeline>, arrival: u64) {
         self.ending = Some((timeline, arrival));
+    }
+
+    pub(crate) fn set_questions(&mut self, questions: SavedQuestions) {
+        self.questions = questions;
+    }
+
+    pub(crate) fn questions(&self) -> &SavedQuestions {
+        &self.questions
     }
 
     pub(crate) fn ending(&self) -> Option<&(Arc<CursorTimeline>, u64)> {

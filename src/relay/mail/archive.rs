@@ -9,6 +9,7 @@ use super::OwnedBatch;
 use super::erase::Erasure;
 use super::page::PageRequest;
 use crate::engine::service::CoreId;
+use crate::store::history::QuestionChange;
 
 /// An owner's connection to the history thread, which ends when all of them are dropped.
 #[derive(Debug, Clone)]
@@ -51,6 +52,8 @@ pub(crate) enum ArchiveRequest {
     ConfirmErasure(CoreId, Box<Erasure>),
     /// Read a page for a client on the given core.
     Read(CoreId, Box<PageRequest>),
+    /// Update the list of open questions. This has no answer.
+    Questions(Vec<QuestionChange>),
 }
 
 /// The answer of the history thread to a write or an erasure.

@@ -10,22 +10,34 @@ use crate::wire::json::{self, Value};
 /// work that grows with the square of their number.
 pub(crate) const PROBED_CLAIMANTS_MAX: usize = 4;
 
-/// The JSON text of a hello's `capabilities.control`, shared by all of the client's claims. Commands are rare, so it is
-/// parsed again for each.
+/// What a hello says about commands for its client. All of the client's claims share it.
 #[derive(Debug, Clone, Default)]
-pub struct Control(Option<Arc<str>>);
+pub struct Control {
+    /// The JSON text of `capabilities.control`. Commands are rare, so it is parsed again for each.
+    declared: Option<Arc<str>>,
+    /// The client's key, if its claims can be restored after a reconnect.
+    client: Option<Arc<str>>,
+}
 
 impl Control {
     /// Wraps the declared JSON text, if any.
     #[must_use]
     pub fn new(declared: Option<&str>) -> Self {
-        Self(declared.map(Arc::from))
+        Self { declared: declared.map(Arc::from), client: None }
+    }
+
+    pub(crate) fn with_client(self, client: Option<&str>) -> Self {
+        Self { client: client.map(Arc::from), ..self }
+    }
+
+    pub(crate) fn client(&self) -> Option<&str> {
+        self.client.as_deref()
     }
 
     /// Returns the declared JSON text.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
-        self.0.as_deref()
+        self.declared.as_deref()
     }
 
     /// Returns the declared `accepts` member.
@@ -54,6 +66,14 @@ pub struct ClaimNote {
     pub conn: ConnId,
     /// The session and the client's capabilities if the claim begins, or `None` if it ends.
     pub begins: Option<(Arc<str>, Control)>,
+}
+
+/// A claim that has ended with its connection, and that its client may get back.
+#[derive(Debug)]
+pub struct LapsedClaim {
+    pub(crate) session: Box<str>,
+    /// The client's key.
+    pub(crate) client: Box<str>,
 }
 
 /// A connection that claims a session.

@@ -11,8 +11,10 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::claim::LapsedClaim;
 use crate::relay::mail::page::{CachedSession, PageRequest};
 use crate::relay::mail::{Command, OwnedBatch, Receipt};
+use crate::relay::questions::QuestionTable;
 
 /// State that the cores share with the cluster thread.
 pub(crate) struct ClusterLink {
@@ -140,6 +142,8 @@ pub(crate) enum ClusterRequest {
     /// Send this fence to every core, after all records that the stream holds now.
     Sync(ReadFence),
     Read(Box<StreamRead>),
+    /// Add to a page of questions whether each can be answered.
+    Routes(Box<StreamRead>),
     /// The cores have ended.
     Leave,
 }
@@ -173,6 +177,10 @@ pub enum FeedItem {
     Progress(u64),
     /// The stream has discarded the events up to this arrival number.
     Expire(u64),
+    /// The questions that were open before the first event that this core gets. They replace its own.
+    Questions(Box<QuestionTable>),
+    /// A client's claim on a session of this core has ended with its connection.
+    Lapsed(Box<LapsedClaim>),
     /// The stream has a gap: forget all buffered history.
     Clear,
 }

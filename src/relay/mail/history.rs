@@ -1,4 +1,4 @@
-//! A `GET /history` query as it travels between the client's core and an owner.
+//! A `GET /history` or `GET /questions` query as it travels between the client's core and an owner.
 //!
 //! The query is a phase of a page request, so it shares the work limits of replays and their path to the archive. An
 //! owner works on it for one page's worth of time and sends it back. The client's core sends it again until it is
@@ -8,7 +8,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::relay::buffer::Key;
+use crate::relay::error::Code;
 use crate::relay::event::{Capture, Position};
+use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
 
 /// One owner's part of a query, with the results so far.
@@ -35,7 +37,7 @@ pub struct HistoryQuery {
 /// The results of a query, newest first.
 #[derive(Debug, Default)]
 pub struct HistoryItems {
-    /// The JSON text of each item. The number is a session's rank, and 0 for an event.
+    /// The JSON text of each item. The number is a session's rank, a question's arrival number, or 0 for an event.
     pub items: Vec<(u64, Vec<u8>)>,
     /// The bytes of `items`.
     pub bytes: usize,
@@ -43,7 +45,7 @@ pub struct HistoryItems {
     pub has_more: bool,
     /// Whether a damaged event was left out.
     pub has_damage: bool,
-    /// Whether the list ends although older sessions, which the store cannot list, may match.
+    /// Whether a session or a question that cannot be listed may match.
     pub(crate) is_incomplete: bool,
     /// Whether the owner has nothing left to do.
     pub is_finished: bool,
@@ -58,6 +60,45 @@ pub enum HistoryTarget {
     Sessions(SessionListing),
     /// The events of one session.
     Events(EventListing),
+    /// The owner's open questions.
+    Questions(QuestionListing),
+}
+
+/// The progress of a list of open questions.
+#[derive(Debug, Clone, Default)]
+pub struct QuestionListing {
+    /// The only session to list, if any.
+    pub(crate) session: Option<Arc<str>>,
+    /// The commands that the client may send. `None` if commands are disabled.
+    pub(crate) commands: Option<Arc<Filter>>,
+    /// The time of day, in milliseconds, by which questions count as expired.
+    pub(crate) now_ms: u64,
+    /// Questions from this arrival number on have been examined.
+    pub(crate) before: u64,
+    /// The index and the session of each item that [`add_routes`] must complete.
+    pub(crate) unrouted: Vec<(usize, Arc<str>)>,
+}
+
+impl HistoryQuery {
+    pub(crate) fn needs_routes(&self) -> bool {
+        matches!(&self.target, HistoryTarget::Questions(listing) if !listing.unrouted.is_empty())
+    }
+}
+
+/// Completes a query's items of questions. `refusal_of` returns the error that an answer in a session would get.
+pub(crate) fn add_routes(query: &mut HistoryQuery, refusal_of: impl Fn(&str) -> Option<Code>) {
+    let HistoryTarget::Questions(listing) = &mut query.target else { return };
+    for (index, session) in listing.unrouted.drain(..) {
+        write_answerable(&mut query.found.items[index].1, refusal_of(&session).map(Code::as_str));
+    }
+}
+
+/// Ends a question's item with whether it can be answered. `reason` is the code that says why it cannot.
+pub(crate) fn write_answerable(item: &mut Vec<u8>, reason: Option<&str>) {
+    match reason {
+        None => item.extend_from_slice(br#","answerable":true}"#),
+        Some(reason) => item.extend_from_slice(format!(r#","answerable":false,"reason":"{reason}"}}"#).as_bytes()),
+    }
 }
 
 /// The progress of a list of sessions. A session's *rank* orders it by its latest activity.

@@ -37,7 +37,7 @@ use crate::relay::error::Code;
 use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
 
-use claim::{ClaimNote, Claimant};
+use claim::{ClaimNote, Claimant, LapsedClaim};
 use erase::Erasure;
 use list::{Ask, Part};
 use notice::RelayNotice;
@@ -167,6 +167,8 @@ pub enum OwnerInput {
     RestoreClaims(Box<Claimant>, Vec<Arc<str>>),
     /// A client that was silent has its regular claims on these sessions again.
     ResumeClaims(Box<Claimant>, Vec<Arc<str>>),
+    /// In a cluster, a claim on any relay has ended with its connection.
+    Lapsed(Box<LapsedClaim>),
     /// Claims of a connection end.
     Unclaim {
         /// The connection, on the sender's core.
@@ -207,6 +209,8 @@ pub struct OwnedBatch {
     pub(crate) stored_before: Vec<u32>,
     /// Each event index at which the scoped publisher changes, with the new one. Empty without scoped tokens.
     pub(crate) publishers: Vec<(usize, Option<Arc<PrincipalUsage>>)>,
+    /// In a cluster, the key of the principal that asked the question which begins the batch. Otherwise 0.
+    pub(crate) asker: u64,
 }
 
 impl OwnedBatch {
@@ -215,6 +219,12 @@ impl OwnedBatch {
     pub(crate) fn publisher(&self, index: usize) -> Option<&Arc<PrincipalUsage>> {
         let begun = self.publishers.partition_point(|(first, _)| *first <= index);
         self.publishers[..begun].last()?.1.as_ref()
+    }
+
+    /// Returns the key of the principal that is charged for the question at `index`.
+    pub(crate) fn asker(&self, index: usize) -> u64 {
+        let from_stream = if index == 0 { self.asker } else { 0 };
+        self.publisher(index).map_or(from_stream, |publisher| publisher.key())
     }
 
     /// Returns whether the history thread found the event at `index` to be a duplicate.

@@ -73,7 +73,7 @@ impl ReadProgress {
             ReplayPhase::Positions { asked, .. } => asked.front().map(|first| &first.session),
             ReplayPhase::History(query) => match &query.target {
                 HistoryTarget::Events(listing) => Some(&listing.session),
-                HistoryTarget::Nothing | HistoryTarget::Sessions(_) => None,
+                HistoryTarget::Nothing | HistoryTarget::Sessions(_) | HistoryTarget::Questions(_) => None,
             },
             ReplayPhase::Sessions(_) | ReplayPhase::Arrivals(_) => None,
         }

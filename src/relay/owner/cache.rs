@@ -37,6 +37,7 @@ impl Owner {
     /// Drops the events up to `arrival`, which the archive has removed.
     #[cold]
     pub(super) fn expire(&mut self, arrival: u64) {
+        self.questions.close_until(arrival);
         let sessions = self.directory.expire(arrival);
         self.publish_state();
         (0..sessions).for_each(|_| self.shared.session_evicted());

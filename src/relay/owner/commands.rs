@@ -80,10 +80,10 @@ impl OwnerCommands {
         self.probe_claimants(sent, session, Some(at));
     }
 
-    pub(super) fn restore(&mut self, sent: &mut RelayMailQueue, claimant: &Claimant, sessions: Vec<Arc<str>>) {
+    pub(super) fn restore(&mut self, sent: &mut RelayMailQueue, claimant: &Claimant, sessions: &[Arc<str>]) {
         for session in sessions {
-            self.claims.restore(Arc::clone(&session), claimant.clone());
-            self.probe_claimants(sent, &session, Some(claimant.at));
+            self.claims.restore(Arc::clone(session), claimant.clone());
+            self.probe_claimants(sent, session, Some(claimant.at));
         }
     }
 
@@ -97,6 +97,20 @@ impl OwnerCommands {
 
     pub(super) fn claimants(&self, session: &str) -> &[Claimant] {
         self.claims.all(session)
+    }
+
+    pub(super) fn claims(&self) -> &Claims {
+        &self.claims
+    }
+
+    /// Returns the connection that a command of the type `kind` would go to, or the error that it would get.
+    pub(super) fn target(&self, session: &str, kind: &str) -> Result<(CoreId, ConnId), (Code, &'static str)> {
+        match self.claims.of(session) {
+            Claimants::None => Err((Code::NoRoute, NO_CLAIMANT)),
+            Claimants::Several => Err((Code::Ambiguous, SEVERAL_CLAIMANTS)),
+            Claimants::Only(claimant) if claimant.control.accepts(kind) => Ok(claimant.at),
+            Claimants::Only(_) => Err((Code::Unsupported, NOT_ACCEPTED)),
+        }
     }
 
     pub(super) fn unclaim(&mut self, at: (CoreId, ConnId), sessions: &[Box<str>]) {
@@ -113,15 +127,10 @@ impl OwnerCommands {
         }
         let event = batch.event(0);
         let session = event.session().unwrap_or_default();
-        let target = match self.claims.of(session) {
-            Claimants::None => Err((Code::NoRoute, NO_CLAIMANT)),
-            Claimants::Several => {
-                self.probe_claimants(sent, session, None);
-                Err((Code::Ambiguous, SEVERAL_CLAIMANTS))
-            }
-            Claimants::Only(claimant) if claimant.control.accepts(event.kind()) => Ok(claimant.at),
-            Claimants::Only(_) => Err((Code::Unsupported, NOT_ACCEPTED)),
-        };
+        let target = self.target(session, event.kind());
+        if matches!(target, Err((Code::Ambiguous, _))) {
+            self.probe_claimants(sent, session, None);
+        }
         match target {
             Ok(target) => {
                 let token = self.next_token;

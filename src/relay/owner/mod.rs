@@ -20,6 +20,8 @@ pub(crate) mod commands;
 mod describe;
 mod eviction;
 mod prefetch;
+mod question_list;
+mod questions;
 mod reads;
 pub mod snapshot;
 
@@ -42,7 +44,7 @@ use crate::protocol::owners::CoreMask;
 use super::buffer::{Admission, NewEvent};
 use super::event::{Event, Parser, Scope};
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::directory::{Directory, SessionId};
+use crate::relay::directory::{Directory, SessionId, Written};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
 use crate::relay::mail::archive::ArchiveRequest;
@@ -55,6 +57,8 @@ use crate::relay::mail::{Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQue
 use crate::relay::owner::activity::SessionActivity;
 use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
+use crate::relay::owner::questions::SweepSchedule;
+use crate::relay::questions::QuestionTable;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
@@ -122,6 +126,8 @@ pub struct Owner {
     /// The principal that has last lost events to a limit, until that is logged.
     last_evicted: Option<(Arc<PrincipalUsage>, EvictionCause)>,
     commands: OwnerCommands,
+    questions: QuestionTable,
+    sweeps: SweepSchedule,
     interest: Index<CoreId>,
     inputs: VecDeque<(CoreId, OwnerInput)>,
     waiting_bytes: usize,
@@ -156,6 +162,8 @@ impl Owner {
                 u64::from_str_radix(&shared.instance, 16).unwrap_or_default(),
                 shared.owners,
             )),
+            questions: shared.new_question_table(),
+            sweeps: SweepSchedule::default(),
             shared,
             commands: OwnerCommands::new(Arc::clone(&metrics)),
             activity: SessionActivity::default(),
@@ -235,6 +243,7 @@ impl Owner {
     pub fn end(mut self) {
         if let Some(snapshot_sender) = self.snapshot_sender {
             self.directory.set_ending(self.timeline, self.arrival);
+            self.directory.set_questions(self.questions.save());
             let _receiver_may_be_gone = snapshot_sender.send(self.directory);
         }
     }
@@ -294,11 +303,17 @@ impl Owner {
                 OwnerInput::ReadPage(request) => self.read_page(parser, sent, from, *request, &mut spent),
                 OwnerInput::RestoreClaims(claimant, sessions) => {
                     spent.events += sessions.len();
-                    self.commands.restore(sent, &claimant, sessions);
+                    self.commands.restore(sent, &claimant, &sessions);
+                    sessions.iter().for_each(|session| self.track_claimant(session));
                 }
                 OwnerInput::ResumeClaims(claimant, sessions) => {
                     spent.events += sessions.len();
                     sessions.iter().for_each(|session| self.commands.begin(sent, session, (*claimant).clone()));
+                    sessions.iter().for_each(|session| self.track_claimant(session));
+                }
+                OwnerInput::Lapsed(claim) => {
+                    spent.events += 1;
+                    self.questions.set_client(&claim.session, &claim.client);
                 }
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
@@ -386,7 +401,8 @@ impl Owner {
             }
             let ordinal = owned.ordinals.get(index).map_or(index as u64, |ordinal| u64::from(*ordinal));
             let mut written = None;
-            match event.session() {
+            let session = event.session();
+            match session {
                 // A duplicate of a stored event is delivered live, but must not be replayed twice.
                 Some(_) if !owned.stored_before.is_empty() && owned.is_stored_before(index) => {
                     self.arrival += 1;
@@ -394,7 +410,7 @@ impl Owner {
                 }
                 Some(session) => {
                     match self.write(session, &event, owned.publisher(index), owned.first_tick + ordinal, owed) {
-                        Ok(session) => written = session,
+                        Ok(outcome) => written = Some(outcome),
                         Err(RemoteEviction(core, tick)) => {
                             sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
                             self.is_blocked = true;
@@ -411,9 +427,15 @@ impl Owner {
             if has_gap_checks {
                 // Earlier events have no note if the first gap check began in the middle of this batch.
                 notes.resize(index, SessionNote::default());
-                notes.push(session_note(&self.directory, written));
+                notes.push(session_note(&self.directory, written.and_then(|written| written.session)));
             }
             self.commands.claim(sent, *from, &owned.claims, index, &event);
+            if let Some(session) = session.filter(|session| self.questions.concerns(session, &event)) {
+                if written.is_some_and(|written| written.admission != Admission::Duplicate) {
+                    self.track_question(session, &event, owned.asker(index));
+                }
+                self.track_claimant(session);
+            }
             *next += 1;
         }
         OwnerStep::Done
@@ -427,7 +449,7 @@ impl Owner {
         publisher: Option<&Arc<PrincipalUsage>>,
         tick: u64,
         owed: &mut usize,
-    ) -> Result<Option<SessionId>, RemoteEviction> {
+    ) -> Result<Written, RemoteEviction> {
         let new = NewEvent {
             raw: event.raw(),
             position: event.position(),
@@ -458,12 +480,13 @@ impl Owner {
                 self.directory.set_agent(session, event.agent());
             }
         }
-        Ok(written.session)
+        Ok(written)
     }
 
     /// Erases a session from memory, and reports the result.
     #[cold]
     fn erase(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<Erasure>) {
+        erasure.was_found |= self.questions.erase(&erasure.session);
         if self.directory.erase(&erasure.session, &self.timeline) {
             erasure.was_found = true;
             self.publish_state();

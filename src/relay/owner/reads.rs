@@ -8,6 +8,7 @@ use crate::relay::event::{Attribute, Parser};
 use crate::relay::filter::Filter;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::cluster::{ClusterRequest, StreamRead};
+use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::page::{Page, PageItem, PageMemory, PageRequest, PageRequester};
 use crate::relay::mail::progress::ReplayPhase;
@@ -64,6 +65,9 @@ impl Owner {
                 self.raise_arrival();
                 (query.until, request.progress.until) = (Some(self.arrival), self.arrival);
                 query.cached_after = query.cached_after.map(|_| self.directory.evicted_arrival());
+            }
+            if matches!(query.target, HistoryTarget::Questions(_)) {
+                return self.list_questions(sent, reader, request, spent);
             }
         }
         match self.router().read(parser, request) {

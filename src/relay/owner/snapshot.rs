@@ -2,7 +2,7 @@
 //! read before any starts.
 //!
 //! ```text
-//! {"arrival":9,"forgotten":0,"processes":[…]}   the cursor timeline (not in version 1)
+//! {"arrival":9,"forgotten":0,"processes":[…]}   the cursor timeline and the open questions (not in version 1)
 //! {"session":"s1","marks":{…},"arrivals":[4,1]} a session, the least recently written first
 //! {"aep":"0.1","id":"e1",…}                     its events, in the order of arrival
 //! {"aep":"0.1","id":"e2",…}
@@ -35,6 +35,7 @@ use crate::relay::directory::Directory;
 use crate::relay::directory::forgotten::ForgottenEvents;
 use crate::relay::event::{Event, Parser};
 use crate::relay::owner::{Owner, RemoteEviction};
+use crate::relay::questions::saved::SavedQuestions;
 use crate::relay::shared::owner_status::OwnerProgress;
 use crate::wire::json::{ObjectWriter, Value, array, scan};
 
@@ -53,6 +54,8 @@ struct SavedTimeline {
     forgotten_by_owner: Option<ForgottenEvents>,
     /// Oldest first.
     processes: Vec<SavedProcess>,
+    /// Versions up to 0.4.0 omit and ignore them. The questions are then those that the saved events leave open.
+    questions: Option<SavedQuestions>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -80,7 +83,10 @@ impl SavedTimeline {
         };
         let mut forgotten = ForgottenEvents::default();
         directories.iter().for_each(|directory| forgotten.merge(directory.forgotten()));
+        let mut questions = SavedQuestions::default();
+        directories.iter().for_each(|directory| questions.merge(directory.questions()));
         Self {
+            questions: Some(questions),
             arrival: endings.map(|(_, arrival)| *arrival).max().unwrap_or(0),
             forgotten: forgotten.highest(),
             forgotten_by_owner: Some(forgotten),
@@ -118,6 +124,14 @@ impl SavedTimeline {
             let progress = OwnerProgress { arrival: self.arrival, newest_event: owner.directory.newest_arrival() };
             owner.shared.status(owner.core).publish(progress);
         }
+    }
+
+    fn restore_questions(&self, owners: &mut [&mut Owner]) {
+        let Some(questions) = &self.questions else { return };
+        let Some(shared) = owners.first().map(|owner| Arc::clone(&owner.shared)) else { return };
+        let mut tables: Vec<_> = owners.iter_mut().map(|owner| &mut owner.questions).collect();
+        let mut parser = Parser::lenient(shared.fingerprinter.clone());
+        questions.restore(&mut tables, &mut parser, |session| usize::from(shared.owners.owner_of(session).0));
     }
 }
 
@@ -207,6 +221,7 @@ pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner], has_timeline: b
         saved.processes.clear();
     }
     saved.restore(owners);
+    saved.restore_questions(owners);
     restored
 }
 
@@ -280,10 +295,11 @@ fn restore(
     owner.arrival = arrival - 1;
     // The caller enforces the session limit.
     let mut owed = 0;
-    owner
-        .write(session, event, principal, tick, &mut owed)
-        .map(|_| ())
-        .map_err(|RemoteEviction(core, oldest)| (core, oldest))
+    owner.write(session, event, principal, tick, &mut owed).map_err(|RemoteEviction(core, oldest)| (core, oldest))?;
+    if owner.questions.concerns(session, event) {
+        owner.track_question(session, event, principal.map_or(0, |principal| principal.key()));
+    }
+    Ok(())
 }
 
 fn invalid_data(what: &str) -> io::Error {

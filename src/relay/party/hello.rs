@@ -207,6 +207,7 @@ impl Hello {
         footprint::allocation(size_of::<Self>())
             + verbatim.into_iter().flatten().map(|text| footprint::allocation(text.len())).sum::<usize>()
             + self.control.as_str().map_or(0, |text| footprint::text(text.len()))
+            + self.control.client().map_or(0, |key| footprint::text(key.len()))
             + self.client.as_ref().map_or(0, |_| ClientTag::CONNECTED_BYTES + SiblingTable::CLIENT_BYTES)
     }
 
@@ -215,7 +216,8 @@ impl Hello {
         let text = |name| self.identity_member(name).filter(|_| self.role.emits())?.string();
         let names = text("agent").zip(text("instance")).filter(|(_, instance)| !instance.is_empty());
         let client = names.map(|(agent, instance)| Box::new(ClientTag::new(principal, &agent, &instance, since_ms)));
-        Self { client, ..self }
+        let control = self.control.with_client(client.as_deref().map(ClientTag::key));
+        Self { client, control, ..self }
     }
 
     pub(crate) fn client(&self) -> Option<&ClientTag> {

@@ -20,8 +20,12 @@ impl Relay {
     pub(in crate::relay) fn on_client_connected(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(client) = self.parties.get(conn).and_then(|party| party.hello.as_ref()?.client()) else { return };
         let now_ms = milliseconds(out.time_of_day());
-        let (earlier, sessions) = self.shared.counts.lapsed_claims.connect(client, (self.core, conn), now_ms);
+        let (earlier, mut sessions) = self.shared.counts.lapsed_claims.connect(client, (self.core, conn), now_ms);
         self.sent.extend(earlier.map(|(core, conn)| (core, RelayNotice::Probe(conn).into())));
+        // An earlier connection still has these claims, and passes them on when it ends.
+        if earlier.is_none() {
+            sessions.extend(self.shared.counts.waiting_claims.sessions_of(client.key()));
+        }
         self.announce_client(client);
         self.restore_claims(conn, sessions);
     }

@@ -34,7 +34,8 @@ pub(super) fn read(
     let HistoryQuery { ceiling, limit, bytes_max, .. } = *query;
     let mut reading = HistoryReading { store, work, selection, ceiling, limit, bytes_max, found: &mut query.found };
     reading.found.is_finished = match &mut query.target {
-        HistoryTarget::Nothing => true,
+        // No store holds the open questions.
+        HistoryTarget::Nothing | HistoryTarget::Questions(_) => true,
         HistoryTarget::Sessions(listing) => reading.sessions(listing)?,
         HistoryTarget::Events(listing) => reading.events(listing)?,
     };

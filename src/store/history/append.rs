@@ -62,6 +62,9 @@ impl HistoryDatabase {
         (self.bounds.last, self.last_stored) = (arrival, arrival);
         self.segment_bytes += ROW_BYTES + json.len() as u64;
         self.unchecked_bytes += ROW_BYTES + json.len() as u64;
+        if event.is_question {
+            self.insert_question(head.session, &place, event.principal)?;
+        }
         if is_full {
             self.index_session(event.session)?;
         }

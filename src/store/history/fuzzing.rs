@@ -79,6 +79,7 @@ impl FuzzedHistory {
                     time_ms: seq,
                     label: name(json[0]),
                     outline: 1,
+                    is_question: false,
                     json,
                 };
                 self.appended.push((json.to_vec(), Some(session)));

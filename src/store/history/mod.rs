@@ -30,6 +30,7 @@ mod limits;
 mod migrate;
 mod packing;
 mod query;
+mod questions;
 mod read;
 mod retention;
 mod rows;
@@ -71,6 +72,7 @@ use labels::LabelTable;
 pub(crate) use limits::RetentionLimits;
 use migrate::EventLabeller;
 pub(crate) use query::{IndexQuery, NamePattern};
+pub(crate) use questions::{QuestionChange, QuestionLoss, QuestionRow};
 use read::RowCache;
 pub(crate) use rows::{
     ArrivalBounds, EventPlace, HistoryError, HistoryResult, IncomingEvent, NO_PLACEMENT, PlaceKey, PlaceOrder,

@@ -144,6 +144,8 @@ pub(crate) struct IncomingEvent<'a> {
     /// A value that reads return with the text.
     pub(crate) outline: u32,
     pub(crate) json: &'a [u8],
+    /// Whether the event asks a question (`questions.rs`).
+    pub(crate) is_question: bool,
 }
 
 /// An event's entry in its session's index.

@@ -13,8 +13,14 @@ pub(crate) const PAGE_BYTES: u64 = 8192;
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never change a released migration. Add another.
-const MIGRATIONS: &[&str] =
-    &[TABLES, "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0", INDEXES, SHARES, ERASED_OWNERS];
+const MIGRATIONS: &[&str] = &[
+    TABLES,
+    "ALTER TABLE segment ADD COLUMN opened_ms INTEGER NOT NULL DEFAULT 0",
+    INDEXES,
+    SHARES,
+    ERASED_OWNERS,
+    QUESTIONS,
+];
 pub(in crate::store) const NEWEST_SCHEMA: usize = MIGRATIONS.len();
 
 const TABLES: &str = "
@@ -142,6 +148,24 @@ const ERASED_OWNERS: &str = "
     ALTER TABLE erasure ADD COLUMN owner_key INTEGER;
     ALTER TABLE erasure ADD COLUMN owner_core INTEGER;
     CREATE INDEX erasure_by_last_arrival ON erasure (last_arrival);
+";
+
+/// `questions.rs` describes these tables. `is_listed` is 0 until the requests of earlier versions have their rows.
+const QUESTIONS: &str = "
+    CREATE TABLE question (
+        arrival INTEGER PRIMARY KEY,
+        session INTEGER NOT NULL,
+        epoch INTEGER NOT NULL,
+        seq INTEGER NOT NULL,
+        principal INTEGER NOT NULL,
+        client TEXT
+    ) STRICT;
+    CREATE TABLE question_state (
+        is_listed INTEGER NOT NULL,
+        lost_arrival INTEGER NOT NULL,
+        lost_until_ms INTEGER NOT NULL
+    ) STRICT;
+    INSERT INTO question_state SELECT NOT EXISTS (SELECT 1 FROM segment), 0, 0;
 ";
 
 /// The columns of a segment's table, which is named `event_` and its first arrival number. A segment of schema 2

@@ -7,6 +7,8 @@ use flate2::read::GzDecoder;
 use super::*;
 
 const DOWNGRADE_TO_SCHEMA_4: &str = "
+    DROP TABLE question;
+    DROP TABLE question_state;
     DROP INDEX erasure_by_last_arrival;
     ALTER TABLE erasure DROP COLUMN owner_key;
     ALTER TABLE erasure DROP COLUMN owner_core;

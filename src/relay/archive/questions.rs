@@ -1,0 +1,144 @@
+//! Rebuilds the owners' tables of open questions from `history.db`, before any core starts.
+//!
+//! The database lists the requests that may be open. Only those and the later events that can close them are read, so
+//! the work does not depend on the size of the history.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tracing::error;
+
+use super::convert::position_of;
+use super::disk::DiskStore;
+use super::label::SelectionQuery;
+use crate::protocol::owners::{CoreMask, CoreNumbers};
+use crate::relay::Shared;
+use crate::relay::buffer::Key;
+use crate::relay::event::Parser;
+use crate::relay::filter::Filter;
+use crate::relay::questions::QuestionTable;
+use crate::relay::questions::rules::{CLOSING_FILTER, REQUEST, STEP_FILTER};
+use crate::relay::replay::store::{ANY_TIME, EventSelection, EventStore, KeyRange, KeyedItem, ReadScope, StoreResult};
+use crate::store::history::{HistoryDatabase, HistoryResult, QuestionLoss, QuestionRow};
+
+/// One session's rows, by arrival number.
+type SessionRows = BTreeMap<u64, QuestionRow>;
+
+/// Fills the tables, which are indexed by owner. Damage does not stop the relay, but marks the tables as incomplete.
+pub(super) fn restore(database: &mut HistoryDatabase, tables: &mut [&mut QuestionTable], shared: &Shared) {
+    tables.iter_mut().for_each(|table| table.keep_journal());
+    let mut reader = QuestionReader::new(shared, database.bounds().last);
+    let listed = database.list_earlier_questions(&SelectionQuery(&reader.filters.select(&reader.filters.requests)));
+    let read = database.read(|database| reader.read_all(database, tables));
+    if let Err(error) = listed.and(read) {
+        error!(%error, "cannot read all open questions from history.db; check the disk and its free space");
+        tables.iter_mut().for_each(|table| table.restore_loss(unknown_loss(database.bounds().last)));
+    }
+}
+
+/// Returns the loss of questions up to an arrival number, whose deadlines are unknown.
+fn unknown_loss(arrival: u64) -> QuestionLoss {
+    QuestionLoss { arrival, until_ms: u64::MAX }
+}
+
+/// The selections of events that a restore reads.
+struct QuestionFilters<'a> {
+    shared: &'a Shared,
+    until: CoreNumbers,
+    requests: Filter,
+    closing: Filter,
+    steps: Filter,
+}
+
+impl QuestionFilters<'_> {
+    fn select<'a>(&'a self, filter: &'a Filter) -> EventSelection<'a> {
+        EventSelection { filter, owners: &self.shared.owners, scope: ReadScope::Joint(&self.until), times: ANY_TIME }
+    }
+}
+
+struct QuestionReader<'a> {
+    filters: QuestionFilters<'a>,
+    parser: Parser,
+}
+
+impl<'a> QuestionReader<'a> {
+    fn new(shared: &'a Shared, last_arrival: u64) -> Self {
+        let parse = |text: &str| Filter::parse(text.as_bytes(), usize::MAX).expect("the filter is valid");
+        let filters = QuestionFilters {
+            shared,
+            until: CoreNumbers::new(CoreMask::all(shared.owners.cores()), last_arrival),
+            requests: parse(&format!(r#"{{"type":"{REQUEST}"}}"#)),
+            closing: parse(CLOSING_FILTER),
+            steps: parse(STEP_FILTER),
+        };
+        Self { filters, parser: Parser::lenient(shared.fingerprinter.clone()) }
+    }
+
+    fn read_all(&mut self, database: &HistoryDatabase, tables: &mut [&mut QuestionTable]) -> HistoryResult<()> {
+        let loss = database.question_loss()?;
+        tables.iter_mut().for_each(|table| table.restore_loss(loss));
+        let mut sessions: BTreeMap<Option<Arc<str>>, SessionRows> = BTreeMap::new();
+        for row in database.question_rows()? {
+            sessions.entry(row.session.clone()).or_default().insert(row.arrival, row);
+        }
+        let store = DiskStore::new(database);
+        for (session, mut rows) in sessions {
+            let owner = self.filters.shared.owners.owner_of(session.as_deref().unwrap_or_default());
+            let Some(table) = tables.get_mut(usize::from(owner.0)) else { continue };
+            let is_read = session.is_none_or(|session| self.read_session(&store, &session, &mut rows, table).is_ok());
+            // Retention or an erasure has removed the remaining requests.
+            rows.into_keys().filter(|_| is_read).for_each(|arrival| table.close(arrival));
+        }
+        store.finish()
+    }
+
+    /// Applies a session's events from its first listed request on. Removes the requests that it finds from `rows`.
+    fn read_session(
+        &mut self,
+        store: &DiskStore<'_>,
+        session: &str,
+        rows: &mut SessionRows,
+        table: &mut QuestionTable,
+    ) -> StoreResult<()> {
+        let client = rows.values().rev().find_map(|row| row.client.clone());
+        let key_before = |row: &QuestionRow| Key::new(position_of(row.placement), row.arrival.saturating_sub(1));
+        let mut after = rows.values().map(key_before).min();
+        let mut is_finished = false;
+        while !is_finished {
+            // Most events are steps, so they are read only while one can end a question.
+            let needs_steps = table.awaits_step(session);
+            let selection = self.filters.select(if needs_steps { &self.filters.steps } else { &self.filters.closing });
+            is_finished = store.by_position(session, KeyRange::After(after), &selection, &mut |item| {
+                after = Some(item.key());
+                apply_item(item, rows, table, &mut self.parser);
+                table.awaits_step(session) == needs_steps
+            })?;
+        }
+        if let Some(highest) = store.session(session)?.and_then(|facts| facts.marks.highest_admitted()) {
+            table.close_before_epoch(session, highest.epoch);
+        }
+        if let Some(client) = client {
+            table.set_client(session, &client);
+        }
+        Ok(())
+    }
+}
+
+fn apply_item(item: KeyedItem<'_>, rows: &mut SessionRows, table: &mut QuestionTable, parser: &mut Parser) {
+    let arrival = item.key().arrival();
+    match item {
+        KeyedItem::Event(stored) => {
+            let Ok(event) = parser.parse(stored.raw) else { return };
+            if event.kind() == REQUEST
+                && let Some(row) = rows.remove(&arrival)
+            {
+                table.apply(&event, arrival, row.principal);
+            } else {
+                table.apply_to_open(&event);
+            }
+        }
+        // The row stays, so that every start reports the loss.
+        KeyedItem::Damaged(_) if rows.remove(&arrival).is_some() => table.restore_loss(unknown_loss(arrival)),
+        KeyedItem::Damaged(_) | KeyedItem::Skipped(..) => {}
+    }
+}

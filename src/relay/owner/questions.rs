@@ -1,0 +1,100 @@
+//! Feeds the owner's table of open questions, and reports its changes to the metrics and the history thread.
+
+use std::time::Duration;
+
+use tracing::warn;
+
+use super::Owner;
+use super::claims::Claimants;
+use crate::base::log_throttle::LogThrottle;
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::Outbox;
+use crate::protocol::moment::milliseconds;
+use crate::relay::event::Event;
+use crate::relay::mail::archive::ArchiveRequest;
+use crate::relay::questions::QuestionTable;
+
+/// The shortest time between two sweeps, each of which visits all questions.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest wait for an expiry, because the wall clock can jump.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// The times of the table's sweeps.
+#[derive(Debug, Default)]
+pub(super) struct SweepSchedule {
+    due: Option<Deadline>,
+    earliest: Option<Deadline>,
+    overflow_log: LogThrottle,
+}
+
+impl Owner {
+    pub(in crate::relay) fn questions_mut(&mut self) -> &mut QuestionTable {
+        &mut self.questions
+    }
+
+    /// Applies the event that has just been buffered. `publisher` is the key of its principal.
+    #[inline(never)]
+    pub(super) fn track_question(&mut self, session: &str, event: &Event<'_>, publisher: u64) {
+        self.questions.apply(event, self.arrival, publisher);
+        // A request can arrive after the first event of a later epoch.
+        if let Some(highest) = self.directory.find_kept(session).and_then(|kept| kept.marks().highest_admitted()) {
+            self.questions.close_before_epoch(session, highest.epoch);
+        }
+    }
+
+    /// Remembers a session's claimant for as long as the session has questions.
+    #[inline(never)]
+    pub(super) fn track_claimant(&mut self, session: &str) {
+        if let Claimants::Only(claimant) = self.commands.claims().of(session)
+            && let Some(client) = claimant.control.client()
+        {
+            self.questions.set_client(session, client);
+        }
+    }
+
+    /// Returns when [`Owner::maintain_questions`] is next due.
+    #[inline]
+    pub(crate) fn questions_due(&self) -> Option<Deadline> {
+        if self.questions.is_changed() { Some(Deadline(0)) } else { self.sweeps.due }
+    }
+
+    /// Sends the table's changes to the history thread, and sweeps the table if that is due.
+    #[cold]
+    pub(crate) fn maintain_questions(&mut self, out: &dyn Outbox) {
+        let now = out.now();
+        if self.sweeps.earliest.is_none_or(|earliest| earliest.is_due(now)) {
+            self.sweep_questions(out);
+        } else {
+            self.sweeps.due = self.sweeps.earliest;
+        }
+        let changes = self.questions.take_changes();
+        if let Some(archive) = self.archive.as_ref().filter(|_| !changes.is_empty()) {
+            archive.send(self.core, ArchiveRequest::Questions(changes));
+        }
+    }
+
+    fn sweep_questions(&mut self, out: &dyn Outbox) {
+        let now = out.now();
+        let now_ms = milliseconds(out.time_of_day());
+        let summary = self.questions.sweep(now_ms);
+        let wait = summary.next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms));
+        self.sweeps.due = wait.map(|wait| now.after(wait.clamp(SWEEP_INTERVAL, WAIT_MAX)));
+        self.sweeps.earliest = Some(now.after(SWEEP_INTERVAL));
+        let metrics = out.extra_metrics();
+        metrics.open_questions.set(summary.open);
+        metrics.oldest_question_seconds.set_start(summary.oldest_ms);
+        let dropped = self.questions.take_dropped();
+        metrics.questions_dropped.add(dropped);
+        self.log_overflow(dropped, now);
+    }
+
+    fn log_overflow(&self, dropped: u64, now: Now) {
+        if dropped > 0 && self.sweeps.overflow_log.record(now).is_some() {
+            warn!(
+                dropped,
+                "a principal or a session has too many open questions, so /questions omits its oldest; end the \
+                 abandoned sessions, or raise AEP_BUFFER_BYTES"
+            );
+        }
+    }
+}

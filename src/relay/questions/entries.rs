@@ -1,0 +1,149 @@
+//! Holds one owner's questions, with indexes by session and by principal.
+//!
+//! Invariant: each question is listed under its session and its principal, and neither has an entry without questions.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use super::claims::{WaitingClaim, WaitingClaims};
+use super::rules::Question;
+use crate::base::buckets::shrink;
+use crate::base::footprint;
+
+/// The memory of a question's entries in the tables, if it is the only one of its session and of its principal.
+const ENTRY_BYTES: usize = 1 << 10;
+/// The number of counters in [`QuestionEntries::buckets`] is 2 to this power.
+const BUCKET_BITS: u32 = 12;
+
+#[derive(Debug, Default)]
+struct WaitingSession {
+    /// The arrival numbers of its questions, in ascending order.
+    arrivals: Vec<u64>,
+    claim: Option<WaitingClaim>,
+}
+
+#[derive(Debug, Default)]
+struct PrincipalShare {
+    arrivals: BTreeSet<u64>,
+    bytes: usize,
+}
+
+/// Questions by the arrival number of their request.
+#[derive(Debug, Default)]
+pub(super) struct QuestionEntries {
+    by_arrival: BTreeMap<u64, Question>,
+    sessions: HashMap<Arc<str>, WaitingSession>,
+    /// The number of `sessions` for each value of [`bucket_of`]. It spares most events the keyed hash of `sessions`.
+    buckets: Vec<u32>,
+    shares: HashMap<u64, PrincipalShare>,
+    bytes: usize,
+}
+
+impl QuestionEntries {
+    /// Returns false only if the session has no question.
+    #[inline]
+    pub(super) fn may_have(&self, session: &str) -> bool {
+        !self.sessions.is_empty() && self.buckets[bucket_of(session)] > 0
+    }
+
+    pub(super) fn all(&self) -> &BTreeMap<u64, Question> {
+        &self.by_arrival
+    }
+
+    /// Returns a session's questions, oldest first.
+    pub(super) fn of_session(&self, session: &str) -> impl Iterator<Item = (u64, &Question)> {
+        let arrivals = self.sessions.get(session).map(|waiting| &waiting.arrivals);
+        arrivals.into_iter().flatten().map(|arrival| (*arrival, &self.by_arrival[arrival]))
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn bytes_of(&self, publisher: u64) -> usize {
+        self.shares.get(&publisher).map_or(0, |share| share.bytes)
+    }
+
+    pub(super) fn oldest_of(&self, publisher: u64) -> Option<u64> {
+        self.shares.get(&publisher)?.arrivals.first().copied()
+    }
+
+    /// Returns the key of the client that last claimed a session with questions.
+    pub(super) fn client_of(&self, session: &str) -> Option<&Arc<str>> {
+        self.sessions.get(session)?.claim.as_ref().map(WaitingClaim::client)
+    }
+
+    /// Records the client that claims a session, if that has questions.
+    pub(super) fn set_client(&mut self, session: &str, client: &str, claims: &WaitingClaims) {
+        let Some(name) = self.sessions.get_key_value(session).map(|(name, _)| Arc::clone(name)) else { return };
+        let waiting = self.sessions.entry(Arc::clone(&name)).or_default();
+        if waiting.claim.as_ref().is_none_or(|claim| **claim.client() != *client) {
+            waiting.claim = Some(claims.add(client, &name));
+        }
+    }
+
+    /// Records when a question was first found to have expired.
+    pub(super) fn mark_expired(&mut self, now_ms: u64) {
+        for question in self.by_arrival.values_mut().filter(|question| question.has_expired(now_ms)) {
+            question.expired_ms.get_or_insert(now_ms);
+        }
+    }
+
+    /// Adds a question, or replaces the one with the same arrival number by its next stage.
+    pub(super) fn insert(&mut self, arrival: u64, question: Question) {
+        let session = question.request().session().unwrap_or_default();
+        if !self.sessions.contains_key(session) {
+            self.buckets.resize(1 << BUCKET_BITS, 0);
+            self.buckets[bucket_of(session)] += 1;
+        }
+        let arrivals = &mut self.sessions.entry(session.into()).or_default().arrivals;
+        if let Err(index) = arrivals.binary_search(&arrival) {
+            arrivals.insert(index, arrival);
+        }
+        let share = self.shares.entry(question.publisher).or_default();
+        share.arrivals.insert(arrival);
+        let added = bytes_of(&question);
+        let replaced = self.by_arrival.insert(arrival, question).as_ref().map_or(0, bytes_of);
+        share.bytes = share.bytes + added - replaced;
+        self.bytes = self.bytes + added - replaced;
+    }
+
+    pub(super) fn remove(&mut self, arrival: u64) -> Option<Question> {
+        let question = self.by_arrival.remove(&arrival)?;
+        let bytes = bytes_of(&question);
+        self.bytes -= bytes;
+        let share = self.shares.get_mut(&question.publisher)?;
+        share.bytes -= bytes;
+        share.arrivals.remove(&arrival);
+        if share.arrivals.is_empty() {
+            self.shares.remove(&question.publisher);
+            shrink(&mut self.shares);
+        }
+        let session = question.request().session().unwrap_or_default();
+        let waiting = self.sessions.get_mut(session)?;
+        waiting.arrivals.retain(|other| *other != arrival);
+        if waiting.arrivals.is_empty() {
+            self.sessions.remove(session);
+            shrink(&mut self.sessions);
+            self.buckets[bucket_of(session)] -= 1;
+        }
+        Some(question)
+    }
+}
+
+/// Returns the memory that a question takes in the table.
+pub(super) fn bytes_of(question: &Question) -> usize {
+    ENTRY_BYTES + question.events.weight() + footprint::text(question.request().session().map_or(0, str::len))
+}
+
+/// Hashes a name's length and both of its ends. A collision costs only a lookup, so the hash needs no key.
+#[inline]
+fn bucket_of(session: &str) -> usize {
+    const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+    let name = session.as_bytes();
+    let ends = match name.first_chunk().zip(name.last_chunk()) {
+        Some((first, last)) => u64::from_le_bytes(*first).wrapping_mul(SPREAD) ^ u64::from_be_bytes(*last),
+        None => name.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
+    };
+    (ends.wrapping_add(name.len() as u64).wrapping_mul(SPREAD) >> (u64::BITS - BUCKET_BITS)) as usize
+}

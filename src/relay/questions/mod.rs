@@ -1,0 +1,328 @@
+//! The table of one owner's open questions (`docs/reference/protocol-activity.md` §12).
+//!
+//! The table sees every event that its owner orders, and keeps its own copy of each request, so a question outlives its
+//! session's buffer. The same table is rebuilt from a snapshot (`saved.rs`), from `history.db`
+//! (`relay/archive/questions.rs`) or from the NATS stream (`cluster/node/questions.rs`).
+//!
+//! A principal may fill half of the bytes that the others leave. Beyond that, a new question replaces the principal's own
+//! oldest ones, and never those of another.
+
+pub(crate) mod claims;
+mod endings;
+mod entries;
+pub(crate) mod rules;
+pub(crate) mod saved;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use crate::limits::Limits;
+use crate::relay::capture::{self, Lowered};
+use crate::relay::event::{Batch, Capture, Event, Fingerprinter, Parser};
+use crate::store::history::{QuestionChange, QuestionLoss};
+use claims::WaitingClaims;
+use endings::RecentEndings;
+use entries::{QuestionEntries, bytes_of};
+use rules::{EventEffect, EventRole, Question, QuestionStage};
+
+/// The tables of all owners together have `AEP_BUFFER_BYTES` divided by this.
+const BUFFER_SHARE: usize = 32;
+const TABLE_BYTES_MIN: usize = 128 << 10;
+/// An event that exceeds its principal's limit divided by this is kept without its payload.
+const EVENT_SHARE: usize = 4;
+/// Maximum questions of one session, which limits the work for each of its events. Above it, the oldest is dropped.
+const SESSION_QUESTIONS_MAX: usize = 200;
+/// How long an expired question is kept out of sight, because its timeout may still move it to the terminal.
+const EXPIRED_MS: u64 = 60 * 60 * 1000;
+/// The longest time for which an overflow is reported.
+const LOSS_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// The result of [`QuestionTable::sweep`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct QuestionSummary {
+    pub(crate) open: u64,
+    /// The earliest readable `time` of an open question.
+    pub(crate) oldest_ms: Option<u64>,
+    /// When a question next expires or can be removed.
+    pub(crate) next_ms: Option<u64>,
+}
+
+/// The open questions of one owner's sessions.
+#[derive(Debug)]
+pub struct QuestionTable {
+    entries: QuestionEntries,
+    endings: RecentEndings,
+    claims: WaitingClaims,
+    bytes_max: usize,
+    loss: QuestionLoss,
+    /// The open questions that were dropped since [`QuestionTable::take_dropped`].
+    dropped: u64,
+    is_changed: bool,
+    /// The changes that `history.db` must record. `None` without it.
+    journal: Option<Vec<QuestionChange>>,
+}
+
+impl QuestionTable {
+    pub(crate) fn new(limits: &Limits, cores: usize, claims: WaitingClaims) -> Self {
+        Self {
+            entries: QuestionEntries::default(),
+            endings: RecentEndings::default(),
+            claims,
+            bytes_max: (limits.replay_bytes_max / BUFFER_SHARE / cores).max(TABLE_BYTES_MIN),
+            loss: QuestionLoss::default(),
+            dropped: 0,
+            is_changed: false,
+            journal: None,
+        }
+    }
+
+    /// Returns false only if [`QuestionTable::apply`] would ignore an event of this session.
+    #[inline]
+    pub(crate) fn concerns(&self, session: &str, event: &Event<'_>) -> bool {
+        EventRole::of(event) != EventRole::Other || self.entries.may_have(session)
+    }
+
+    /// Applies an event that the principal with the key `publisher` has published.
+    pub(crate) fn apply(&mut self, event: &Event<'_>, arrival: u64, publisher: u64) {
+        let is_update = self.apply_to_open(event);
+        if EventRole::of(event) != EventRole::Request {
+            return;
+        }
+        let session = event.session().unwrap_or_default();
+        let is_repeated = self.entries.of_session(session).any(|(_, open)| open.has_event(event.id()));
+        if is_update || is_repeated || event.position().is_none() || self.endings.has_ended(event) {
+            return self.record(QuestionChange::Closed(arrival));
+        }
+        let mut question = Question::of(event, publisher);
+        question.is_truncated = self.add_event(&mut question, event);
+        let arrival = self.vacant_arrival(arrival);
+        self.admit(arrival, question);
+        if self.entries.of_session(session).nth(SESSION_QUESTIONS_MAX).is_some() {
+            let oldest = self.entries.of_session(session).min_by_key(|(_, open)| open.expired_ms.is_none());
+            oldest.map(|(arrival, _)| arrival).into_iter().for_each(|arrival| self.evict(arrival));
+        }
+        if let Some(client) = self.entries.client_of(session).cloned() {
+            self.record(QuestionChange::Claimed(arrival, client));
+        }
+    }
+
+    /// Applies an event to the questions that are already open. Returns whether it has become an update of one.
+    pub(crate) fn apply_to_open(&mut self, event: &Event<'_>) -> bool {
+        let Some(session) = event.session().filter(|_| event.position().is_some()) else { return false };
+        let role = EventRole::of(event);
+        self.endings.record(event, role);
+        let effects = self.entries.of_session(session).map(|(arrival, open)| (arrival, open.effect_of(event, role)));
+        let effects: Vec<_> = effects.filter(|(_, effect)| *effect != EventEffect::None).collect();
+        let mut is_update = false;
+        let mut candidates = Vec::new();
+        for (arrival, effect) in effects {
+            match effect {
+                EventEffect::None => {}
+                EventEffect::Closes => self.close(arrival),
+                EventEffect::MayClose => candidates.push(arrival),
+                EventEffect::Updates(stage) => {
+                    self.update(arrival, event, stage);
+                    is_update = true;
+                }
+            }
+        }
+        if !candidates.is_empty() && self.endings.spend_call(event) {
+            self.close_likeliest(&candidates, event);
+        }
+        is_update
+    }
+
+    /// Closes the oldest of the candidates that fit a tool call best.
+    fn close_likeliest(&mut self, candidates: &[u64], call: &Event<'_>) {
+        let argument = rules::main_argument(call);
+        let likeness =
+            |arrival: &&u64| self.entries.all().get(arrival).map(|open| open.likeness(call, argument.as_deref()));
+        if let Some(arrival) = candidates.iter().rev().max_by_key(likeness) {
+            self.close(*arrival);
+        }
+    }
+
+    fn update(&mut self, arrival: u64, event: &Event<'_>, stage: QuestionStage) {
+        let Some(earlier) = self.entries.all().get(&arrival) else { return };
+        let events = earlier.events.clone();
+        let mut question = Question { events, stage, deadline_ms: None, expired_ms: None, ..*earlier };
+        self.add_event(&mut question, event);
+        self.admit(arrival, question);
+    }
+
+    /// Appends a copy of an event to a question. Returns whether it had to leave out the payload.
+    fn add_event(&self, question: &mut Question, event: &Event<'_>) -> bool {
+        let mut lowered = Vec::new();
+        let is_truncated = event.raw().len() > self.limit_of(question.publisher) / EVENT_SHARE
+            && matches!(capture::lower(event, Capture::None, &mut lowered), Lowered::Rewritten(_));
+        let mut events: Batch = std::mem::take(&mut question.events);
+        match is_truncated {
+            true => events.push(Parser::lenient(Fingerprinter::new()).parse(&lowered).unwrap_or(*event)),
+            false => events.push(*event),
+        }
+        // A clone has no spare capacity.
+        question.events = events.clone();
+        is_truncated
+    }
+
+    /// Returns the bytes that a principal may hold. It keeps what it has if the others' share has grown since.
+    fn limit_of(&self, publisher: u64) -> usize {
+        let own = self.entries.bytes_of(publisher);
+        let others = self.entries.bytes() - own;
+        own.max(self.bytes_max.saturating_sub(others) / 2)
+    }
+
+    /// Returns the first unused number from `arrival` on. In an old snapshot, different owners used the same numbers.
+    fn vacant_arrival(&self, arrival: u64) -> u64 {
+        (arrival..u64::MAX).find(|number| !self.entries.all().contains_key(number)).unwrap_or(arrival)
+    }
+
+    /// Stores a question, and then drops its principal's oldest questions until that is within its limit.
+    fn admit(&mut self, arrival: u64, question: Question) {
+        let publisher = question.publisher;
+        let limit = self.limit_of(publisher);
+        let fits = bytes_of(&question) <= limit;
+        self.entries.insert(arrival, question);
+        self.is_changed = true;
+        if !fits {
+            self.evict(arrival);
+        }
+        while self.entries.bytes_of(publisher) > limit
+            && let Some(oldest) = self.entries.oldest_of(publisher)
+        {
+            self.evict(oldest);
+        }
+    }
+
+    /// Drops a question for lack of capacity.
+    fn evict(&mut self, arrival: u64) {
+        if let Some(question) = self.entries.all().get(&arrival).filter(|question| question.expired_ms.is_none()) {
+            self.restore_loss(QuestionLoss { arrival, until_ms: question.deadline_ms.unwrap_or(u64::MAX) });
+            self.dropped += 1;
+            self.record(QuestionChange::Lost(self.loss));
+        }
+        self.close(arrival);
+    }
+
+    /// Removes the question with this arrival number, if there is one, and its row in `history.db`.
+    pub(crate) fn close(&mut self, arrival: u64) {
+        self.entries.remove(arrival);
+        self.record(QuestionChange::Closed(arrival));
+    }
+
+    fn close_all(&mut self, arrivals: Vec<u64>) {
+        arrivals.into_iter().for_each(|arrival| self.close(arrival));
+    }
+
+    /// Closes a session's questions from before `epoch`.
+    pub(crate) fn close_before_epoch(&mut self, session: &str, epoch: u64) {
+        let earlier = self.entries.of_session(session).filter(|(_, open)| open.epoch() < epoch);
+        self.close_all(earlier.map(|(arrival, _)| arrival).collect());
+    }
+
+    /// Closes the questions up to an arrival number, which the store has removed.
+    pub(crate) fn close_until(&mut self, arrival: u64) {
+        self.close_all(self.entries.all().range(..=arrival).map(|(arrival, _)| *arrival).collect());
+        if self.loss.arrival <= arrival {
+            self.loss = QuestionLoss::default();
+        }
+    }
+
+    /// Forgets a session. Returns whether it had questions.
+    pub(crate) fn erase(&mut self, session: &str) -> bool {
+        self.endings.forget(session);
+        let arrivals: Vec<u64> = self.entries.of_session(session).map(|(arrival, _)| arrival).collect();
+        let had_questions = !arrivals.is_empty();
+        self.close_all(arrivals);
+        had_questions
+    }
+
+    /// Records the key of the client that claims a session, if that has questions.
+    pub(crate) fn set_client(&mut self, session: &str, client: &str) {
+        if self.entries.client_of(session).is_some_and(|known| **known == *client) {
+            return;
+        }
+        self.entries.set_client(session, client, &self.claims);
+        let arrivals: Vec<u64> = self.entries.of_session(session).map(|(arrival, _)| arrival).collect();
+        for arrival in arrivals {
+            self.record(QuestionChange::Claimed(arrival, Arc::from(client)));
+        }
+    }
+
+    /// Returns the questions below an arrival number, newest first. They may have expired.
+    pub(crate) fn before(&self, arrival: u64) -> impl Iterator<Item = (u64, &Question)> {
+        self.entries.all().range(..arrival).rev().map(|(arrival, question)| (*arrival, question))
+    }
+
+    /// Returns whether the agent's next step can end one of a session's questions.
+    pub(crate) fn awaits_step(&self, session: &str) -> bool {
+        self.entries.of_session(session).any(|(_, open)| open.stage == QuestionStage::Moved)
+    }
+
+    /// Returns whether a question that the table has dropped may still be open.
+    pub(crate) fn is_incomplete(&self, now_ms: u64) -> bool {
+        self.loss.until_ms > now_ms
+    }
+
+    /// Adds a loss to the one that [`QuestionTable::is_incomplete`] reports.
+    pub(crate) fn restore_loss(&mut self, loss: QuestionLoss) {
+        self.loss.arrival = self.loss.arrival.max(loss.arrival);
+        self.loss.until_ms = self.loss.until_ms.max(loss.until_ms);
+    }
+
+    /// Removes the questions that expired long ago, and summarizes the others.
+    pub(crate) fn sweep(&mut self, now_ms: u64) -> QuestionSummary {
+        self.loss.until_ms = self.loss.until_ms.min(now_ms + LOSS_MS);
+        self.entries.mark_expired(now_ms);
+        let mut summary = QuestionSummary::default();
+        let mut over = Vec::new();
+        for (arrival, question) in self.entries.all() {
+            let mut next_ms = question.deadline_ms;
+            if question.has_expired(now_ms) {
+                next_ms = question.expired_ms.map(|since| since + EXPIRED_MS).filter(|end| *end > now_ms);
+                over.extend(next_ms.is_none().then_some(*arrival));
+            } else {
+                summary.open += 1;
+                summary.oldest_ms = summary.oldest_ms.into_iter().chain(u64::try_from(question.asked_ms).ok()).min();
+            }
+            summary.next_ms = summary.next_ms.into_iter().chain(next_ms).min();
+        }
+        self.close_all(over);
+        summary
+    }
+
+    #[inline]
+    pub(crate) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
+    /// Makes [`QuestionTable::take_changes`] return what `history.db` must record.
+    pub(crate) fn keep_journal(&mut self) {
+        self.journal = Some(Vec::new());
+    }
+
+    /// Resets [`QuestionTable::is_changed`], and returns the journal's entries since the last call.
+    pub(crate) fn take_changes(&mut self) -> Vec<QuestionChange> {
+        self.is_changed = false;
+        self.journal.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Returns how many open questions were dropped since the last call.
+    pub(crate) fn take_dropped(&mut self) -> u64 {
+        std::mem::take(&mut self.dropped)
+    }
+
+    /// Takes the place of `earlier`, whose questions belong to events that are gone.
+    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only a cluster replaces a table"))]
+    pub(crate) fn replace(self, earlier: &mut Self) {
+        *earlier = Self { is_changed: true, ..self };
+    }
+
+    fn record(&mut self, change: QuestionChange) {
+        self.is_changed = true;
+        if let Some(journal) = &mut self.journal {
+            journal.push(change);
+        }
+    }
+}

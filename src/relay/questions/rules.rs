@@ -1,0 +1,250 @@
+//! One open question, and the rules by which a later event of its session ends it or moves it to the terminal
+//! (`docs/reference/protocol-activity.md` §12).
+
+use serde::{Deserialize, Serialize};
+
+use crate::relay::event::{Attribute, Batch, Event, Position};
+use crate::wire::json::{self, Kind, Value};
+use crate::wire::timestamp;
+
+/// The type of the event that asks a question.
+pub(crate) const REQUEST: &str = "attention.requested";
+/// The type of the command that answers a question.
+pub(crate) const RESPONSE: &str = "control.attention.respond";
+
+/// A filter for the events that can affect any question, apart from those that begin an epoch.
+pub(crate) const CLOSING_FILTER: &str =
+    r#"{"type":["attention.*","run.finished","run.failed","run.cancelled","session.ended"]}"#;
+/// Like [`CLOSING_FILTER`], but also for a question at the stage [`QuestionStage::Moved`].
+pub(crate) const STEP_FILTER: &str = r#"{"type":["attention.*","run.*","session.*","tool.*","delegation.*"]}"#;
+
+/// These agents ask in their terminal after a timeout, even if the event does not say so.
+const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];
+/// The arguments by which a prompt quotes a tool call, the most specific first.
+const MAIN_ARGUMENTS: [&str; 9] =
+    ["command", "cmd", "file_path", "notebook_path", "pattern", "path", "url", "query", "description"];
+/// A larger request is not searched for the call that it quotes.
+const SEARCHED_BYTES_MAX: usize = 64 << 10;
+
+/// The part that an event plays for questions, according to its type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EventRole {
+    Request,
+    /// Ends the question that it names.
+    Outcome,
+    RunEnd,
+    SessionEnd,
+    Other,
+}
+
+impl EventRole {
+    #[inline]
+    pub(super) fn of(event: &Event<'_>) -> Self {
+        match event.kind() {
+            REQUEST => Self::Request,
+            "attention.answered" | "attention.resolved" | "attention.timeout" => Self::Outcome,
+            "run.finished" | "run.failed" | "run.cancelled" => Self::RunEnd,
+            "session.ended" => Self::SessionEnd,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Where a question waits. Snapshots store these names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum QuestionStage {
+    /// A command can answer it.
+    Asked,
+    /// The agent asks in its terminal, and will report the outcome.
+    Terminal,
+    /// It has moved to the terminal, and only the agent's next step shows that it is over.
+    Moved,
+}
+
+/// What an event does to a question.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EventEffect {
+    None,
+    Closes,
+    /// The event is a tool call that closes one of the questions that name no call.
+    MayClose,
+    /// The question keeps the event as an update, and continues at this stage.
+    Updates(QuestionStage),
+}
+
+/// A question that waits for an answer, or that has expired recently.
+#[derive(Debug)]
+pub(crate) struct Question {
+    /// The request, and then its updates.
+    pub(super) events: Batch,
+    pub(super) stage: QuestionStage,
+    /// Identifies the principal that asked.
+    pub(super) publisher: u64,
+    /// The request's `time`.
+    pub(super) asked_ms: i64,
+    pub(super) deadline_ms: Option<u64>,
+    /// When the table first found the deadline passed.
+    pub(super) expired_ms: Option<u64>,
+    /// Whether the request's payload was left out because of its size.
+    pub(super) is_truncated: bool,
+}
+
+impl Question {
+    /// Creates the question that `request` asks. The caller must add the event itself.
+    pub(super) fn of(request: &Event<'_>, publisher: u64) -> Self {
+        let expiry = data_member(request, "expires_at").map(|value| value.string().unwrap_or(value.text.into()));
+        Self {
+            events: Batch::default(),
+            stage: if excludes_relay(request) { QuestionStage::Terminal } else { QuestionStage::Asked },
+            publisher,
+            asked_ms: request.time_ms(),
+            deadline_ms: expiry.and_then(|text| timestamp::latest_unix_ms(&text)).map(|ms| ms.max(0).unsigned_abs()),
+            expired_ms: None,
+            is_truncated: false,
+        }
+    }
+
+    pub(crate) fn request(&self) -> Event<'_> {
+        self.events.event(0)
+    }
+
+    /// Returns the events that have moved the question to the terminal and announced it there.
+    pub(crate) fn updates(&self) -> impl Iterator<Item = Event<'_>> {
+        self.events.events().skip(1)
+    }
+
+    pub(crate) fn asked_ms(&self) -> i64 {
+        self.asked_ms
+    }
+
+    pub(crate) fn is_truncated(&self) -> bool {
+        self.is_truncated
+    }
+
+    pub(crate) fn is_in_terminal(&self) -> bool {
+        self.stage != QuestionStage::Asked
+    }
+
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        self.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms)
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.request().epoch()
+    }
+
+    /// Returns whether the request or one of its updates has this id.
+    pub(super) fn has_event(&self, id: &str) -> bool {
+        self.events.events().any(|event| event.id() == id)
+    }
+
+    /// Returns what an event of the question's session does to it.
+    pub(super) fn effect_of(&self, event: &Event<'_>, role: EventRole) -> EventEffect {
+        let request = self.request();
+        if event.epoch() > request.epoch() {
+            return EventEffect::Closes;
+        }
+        let follows = event.position() >= request.position();
+        match role {
+            EventRole::SessionEnd if follows => EventEffect::Closes,
+            EventRole::RunEnd if follows && run_of(event) == run_of(&request) => EventEffect::Closes,
+            EventRole::Outcome if named_ids(event).any(|id| self.has_event(id)) => self.effect_of_outcome(event),
+            EventRole::Request if self.is_announced_by(event) => EventEffect::Updates(QuestionStage::Terminal),
+            EventRole::Other if self.stage == QuestionStage::Moved => self.effect_of_step(event),
+            _ => EventEffect::None,
+        }
+    }
+
+    fn effect_of_outcome(&self, outcome: &Event<'_>) -> EventEffect {
+        let moves = match outcome.kind() {
+            "attention.answered" => false,
+            "attention.timeout" if TERMINAL_AGENTS.contains(&outcome.agent()) => true,
+            _ => excludes_relay(outcome),
+        };
+        match moves {
+            false => EventEffect::Closes,
+            true if self.updates().next().is_some() => EventEffect::None,
+            true => EventEffect::Updates(QuestionStage::Moved),
+        }
+    }
+
+    /// Returns whether a request only announces this question's prompt in the terminal, as Claude Code's does.
+    fn is_announced_by(&self, request: &Event<'_>) -> bool {
+        let next = self.moved_at().map(|moved| Position { seq: moved.seq + 1, ..moved });
+        self.stage == QuestionStage::Moved
+            && request.position() == next
+            && given(request, Attribute::Subject).is_none()
+            && excludes_relay(request)
+    }
+
+    fn moved_at(&self) -> Option<Position> {
+        self.updates().next()?.position()
+    }
+
+    /// Returns whether an event shows that the agent no longer waits at its prompt.
+    fn effect_of_step(&self, event: &Event<'_>) -> EventEffect {
+        let kind = event.kind();
+        let is_tool = kind.starts_with("tool.");
+        let is_step = is_tool || matches!(kind, "run.started" | "session.started" | "delegation.subagent.stopped");
+        if !is_step || event.position() <= self.moved_at() {
+            return EventEffect::None;
+        }
+        let request = self.request();
+        let differs = |attribute| given(event, attribute).zip(given(&request, attribute)).is_some_and(|(a, b)| a != b);
+        // Subagents and parallel calls continue while one call waits.
+        let is_other_call = is_tool && kind != "tool.requested" && differs(Attribute::Cause);
+        if is_other_call || differs(Attribute::Run) {
+            return EventEffect::None;
+        }
+        // Qwen Code asks before it reports a call, so its questions name none.
+        if is_tool && given(&request, Attribute::Cause).is_none() { EventEffect::MayClose } else { EventEffect::Closes }
+    }
+
+    /// Ranks how well the request fits a tool call: first by how it quotes `argument`, and then by the tool's name.
+    pub(super) fn likeness(&self, call: &Event<'_>, argument: Option<&str>) -> (u8, bool) {
+        let request = self.request();
+        let is_small = request.raw().len() <= SEARCHED_BYTES_MAX;
+        let prompt = if is_small { data_member(&request, "prompt").and_then(Value::string) } else { None };
+        let quoting = prompt.zip(argument).map_or(0, |(prompt, argument)| {
+            let prompt = format!("{prompt}\n");
+            let quotations = [argument.to_owned(), format!("— {argument} ("), format!("— {argument}\n")];
+            quotations.iter().rposition(|quotation| prompt.contains(quotation)).map_or(0, |index| index as u8 + 1)
+        });
+        (quoting, request.attribute(Attribute::Subject) == call.attribute(Attribute::Subject))
+    }
+}
+
+/// Returns the argument by which a prompt would quote a tool call.
+pub(super) fn main_argument(call: &Event<'_>) -> Option<String> {
+    let arguments = data_member(call, "args").or_else(|| data_member(call, "args_redacted"))?;
+    let main = MAIN_ARGUMENTS.iter().find_map(|name| arguments.present(name)).unwrap_or(arguments);
+    let words = || main.elements().map(Value::string).collect::<Option<Vec<_>>>().map(|words| words.join(" "));
+    let text = if main.kind == Kind::Array { words() } else { main.string().map(String::from) };
+    text.filter(|text| (1..=SEARCHED_BYTES_MAX).contains(&text.len()))
+}
+
+/// Returns the ids by which an outcome can name its question.
+pub(super) fn named_ids<'a>(outcome: &Event<'a>) -> impl Iterator<Item = &'a str> + use<'a> {
+    given(outcome, Attribute::Subject).into_iter().chain(given(outcome, Attribute::Cause))
+}
+
+/// Returns an event's run, or "" if it has none.
+pub(super) fn run_of<'a>(event: &Event<'a>) -> &'a str {
+    event.attribute(Attribute::Run).unwrap_or_default()
+}
+
+/// Returns an attribute unless it is absent or empty.
+pub(super) fn given<'a>(event: &Event<'a>, attribute: Attribute) -> Option<&'a str> {
+    event.attribute(attribute).filter(|text| !text.is_empty())
+}
+
+/// Returns whether an event says that no command can answer.
+fn excludes_relay(event: &Event<'_>) -> bool {
+    let channels = data_member(event, "respond_via").filter(|channels| channels.kind == Kind::Array);
+    channels.is_some_and(|channels| !channels.elements().any(|channel| channel.string().as_deref() == Some("control")))
+}
+
+fn data_member<'a>(event: &Event<'a>, name: &str) -> Option<Value<'a>> {
+    json::value_at(event.raw_text(), 0)?.member("data")?.present(name)
+}

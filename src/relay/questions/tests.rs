@@ -1,0 +1,251 @@
+//! Tests of the closing rules and of the table's limits.
+
+use super::*;
+use crate::relay::event::testing::with_event;
+
+/// 2026-01-01T00:00:00Z.
+const NOW: u64 = 1_767_225_600_000;
+const ASK: &str = r#""type":"attention.requested","id":"q","run":"r","cause":"call""#;
+const MOVE: &str = r#""type":"attention.timeout","id":"t","subject":"q","data":{"respond_via":["oob"]}"#;
+const ANNOUNCE: &str = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
+
+/// A table of the smallest size, which numbers the events that it gets.
+struct Fixture {
+    table: QuestionTable,
+    arrival: u64,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let limits = Limits { replay_bytes_max: 0, ..Limits::default() };
+        Self { table: QuestionTable::new(&limits, 1, WaitingClaims::default()), arrival: 0 }
+    }
+
+    /// Applies events to the session `s`.
+    fn with(events: &[&str]) -> Self {
+        let mut fixture = Self::new();
+        events.iter().for_each(|members| fixture.apply("s", 0, members));
+        fixture
+    }
+
+    /// Applies an event. Unless `members` has a `seq`, that is the arrival number.
+    fn apply(&mut self, session: &str, publisher: u64, members: &str) {
+        self.arrival += 1;
+        let seq = if members.contains("\"seq\"") { String::new() } else { format!(r#""seq":{},"#, self.arrival) };
+        with_event(&format!(r#""session":"{session}",{seq}{members}"#), |event| {
+            if self.table.concerns(session, &event) {
+                self.table.apply(&event, self.arrival, publisher);
+            }
+        });
+    }
+
+    /// Returns the open questions, oldest first, each as the ids of its events.
+    fn open(&self) -> Vec<String> {
+        let open = self.table.entries.all().values().filter(|question| !question.has_expired(NOW));
+        open.map(|question| question.events.events().map(|event| event.id()).collect::<Vec<_>>().join(" ")).collect()
+    }
+
+    fn count_of(&self, publisher: u64) -> usize {
+        self.table.entries.all().values().filter(|question| question.publisher == publisher).count()
+    }
+
+    fn flood(&mut self, publisher: u64, count: usize) {
+        (0..count).for_each(|_| self.apply(&format!("s{}", self.arrival), publisher, ASK));
+    }
+}
+
+#[track_caller]
+fn check(cases: &[(&[&str], &[&str])]) {
+    for (events, expected) in cases {
+        assert_eq!(Fixture::with(events).open(), *expected, "{events:?}");
+    }
+}
+
+#[test]
+fn an_outcome_closes_the_question_that_it_names() {
+    for kind in ["answered", "resolved", "timeout"] {
+        for attribute in ["subject", "cause"] {
+            let naming = |id| format!(r#""type":"attention.{kind}","{attribute}":"{id}""#);
+            check(&[(&[ASK, &naming("q")], &[]), (&[ASK, &naming("other")], &["q"])]);
+        }
+    }
+}
+
+#[test]
+fn a_question_closes_with_its_run_session_or_epoch() {
+    let without_run = r#""type":"attention.requested","id":"q""#;
+    for kind in ["finished", "failed", "cancelled"] {
+        let end = format!(r#""type":"run.{kind}""#);
+        let of_run = |run| format!(r#"{end},"run":"{run}""#);
+        check(&[
+            (&[ASK, &of_run("r")], &[]),
+            (&[ASK, &of_run("other")], &["q"]),
+            (&[ASK, &end], &["q"]),
+            (&[without_run, &end], &[]),
+            (&[ASK, &format!(r#"{},"seq":0"#, of_run("r"))], &["q"]),
+        ]);
+    }
+    check(&[
+        (&[ASK, r#""type":"session.ended""#], &[]),
+        (&[ASK, r#""type":"session.ended","seq":0"#], &["q"]),
+        (&[ASK, r#""type":"progress.status","epoch":1"#], &[]),
+        (&[ASK, r#""type":"tool.requested""#, r#""type":"run.started""#], &["q"]),
+    ]);
+}
+
+#[test]
+fn a_late_or_repeated_request_does_not_reopen_a_question() {
+    let first = format!(r#"{ASK},"seq":1"#);
+    let later = format!(r#"{ASK},"seq":9"#);
+    for end in [
+        r#""type":"attention.resolved","subject":"q","seq":2"#,
+        r#""type":"run.finished","run":"r","seq":2"#,
+        r#""type":"session.ended","seq":2"#,
+    ] {
+        check(&[(&[end, &first], &[]), (&[&first, end, &first], &[]), (&[end, &later], &["q"])]);
+    }
+    check(&[(&[&first, &first], &["q"])]);
+}
+
+#[test]
+fn a_question_moves_to_the_terminal_until_the_agent_continues() {
+    let timeout_of = |agent| format!(r#""type":"attention.timeout","id":"t","subject":"q","agent":"{agent}""#);
+    let resolved = MOVE.replace("timeout", "resolved");
+    check(&[
+        (&[ASK, MOVE], &["q t"]),
+        (&[ASK, MOVE, MOVE], &["q t"]),
+        (&[ASK, &resolved], &["q t"]),
+        (&[ASK, &MOVE.replace("timeout", "answered")], &[]),
+        (&[ASK, &MOVE.replace("oob", "control")], &[]),
+        (&[ASK, &timeout_of("codex")], &["q t"]),
+        (&[ASK, &timeout_of("claude-code")], &["q t"]),
+        (&[ASK, MOVE, r#""type":"attention.resolved","subject":"q""#], &[]),
+        (&[ASK, MOVE, r#""type":"tool.completed","cause":"call""#], &[]),
+        (&[ASK, MOVE, r#""type":"tool.completed","cause":"other""#], &["q t"]),
+        (&[ASK, MOVE, r#""type":"tool.requested","cause":"other""#], &[]),
+        (&[ASK, MOVE, r#""type":"tool.requested","run":"subagent""#], &["q t"]),
+        (&[ASK, MOVE, r#""type":"tool.requested","seq":1"#], &["q t"]),
+        (&[ASK, MOVE, r#""type":"run.started""#], &[]),
+        (&[ASK, MOVE, r#""type":"progress.status""#], &["q t"]),
+    ]);
+}
+
+#[test]
+fn the_announcement_of_a_moved_question_is_not_a_second_question() {
+    check(&[
+        (&[ASK, MOVE, ANNOUNCE], &["q t n"]),
+        (&[ASK, MOVE, ANNOUNCE, ANNOUNCE], &["q t n"]),
+        (&[ASK, MOVE, ANNOUNCE, r#""type":"tool.requested""#], &["q t n"]),
+        (&[ASK, MOVE, ANNOUNCE, r#""type":"attention.resolved","subject":"n""#], &[]),
+        (&[ASK, MOVE, r#""type":"progress.status""#, ANNOUNCE], &["q t", "n"]),
+        (&[ASK, MOVE, &format!(r#"{ANNOUNCE},"subject":"Bash""#)], &["q t", "n"]),
+    ]);
+}
+
+#[test]
+fn a_call_closes_only_the_moved_question_that_quotes_it() {
+    let ask =
+        |id, command| format!(r#""type":"attention.requested","id":"{id}","data":{{"prompt":"Run — {command}"}}"#);
+    let moved = |id| format!(r#""type":"attention.timeout","id":"t","subject":"{id}","agent":"codex""#);
+    let both = [ask("a", "ls -l"), ask("b", "ls"), moved("a"), moved("b")];
+    let call = |arguments| format!(r#""type":"tool.requested","id":"c","data":{{"args":{arguments}}}"#);
+    for (arguments, left) in [(r#"{"command":"ls"}"#, "a t"), (r#"{"cmd":["ls","-l"]}"#, "b t"), ("{}", "b t")] {
+        let call = call(arguments);
+        let events = [&both[0], &both[1], &both[2], &both[3], &call, r#""type":"tool.completed","cause":"c""#];
+        check(&[(&events, &[left])]);
+    }
+}
+
+#[test]
+fn a_question_expires_in_every_notation_and_a_local_time_in_the_last_zone() {
+    for (expires_at, is_open) in [
+        (r#""2026-01-01T00:00:00Z""#, false),
+        (r#""2026-01-01T00:00:01Z""#, true),
+        (r#""2026-01-01 00:30+0100""#, false),
+        (r#""2025-12-31T12:00:00""#, false),
+        (r#""2025-12-31T12:00:01""#, true),
+        ("1767225599", false),
+        ("1767225601000", true),
+        (r#""1900-01-01T00:00:00Z""#, false),
+        (r#""in 5""#, true),
+        ("null", true),
+    ] {
+        let fixture = Fixture::with(&[&format!(r#"{ASK},"data":{{"expires_at":{expires_at}}}"#)]);
+        assert_eq!(fixture.open().len(), usize::from(is_open), "{expires_at}");
+    }
+}
+
+#[test]
+fn an_expired_question_can_move_to_the_terminal_until_it_is_removed() {
+    let expiring = format!(r#"{ASK},"data":{{"expires_at":"2026-01-01T00:00:00Z"}}"#);
+    for (waited_ms, expected) in [(EXPIRED_MS - 1, vec!["q t"]), (EXPIRED_MS, vec![])] {
+        let mut fixture = Fixture::with(&[&expiring]);
+        assert_eq!(fixture.table.sweep(NOW - 1), QuestionSummary { open: 1, oldest_ms: Some(NOW), next_ms: Some(NOW) });
+        let hidden = QuestionSummary { open: 0, oldest_ms: None, next_ms: Some(NOW + EXPIRED_MS) };
+        assert_eq!(fixture.table.sweep(NOW), hidden);
+        fixture.table.sweep(NOW + waited_ms);
+        fixture.apply("s", 0, MOVE);
+        assert_eq!(fixture.open(), expected);
+    }
+}
+
+#[test]
+fn a_flood_replaces_only_its_own_principals_questions() {
+    let mut fixture = Fixture::new();
+    fixture.flood(1, 30);
+    assert!(!fixture.table.is_incomplete(NOW));
+    for flooder in 2..40 {
+        fixture.flood(flooder, 200);
+        assert_eq!(fixture.count_of(1), 30);
+        assert!(fixture.table.entries.bytes() <= TABLE_BYTES_MIN);
+    }
+    assert!(fixture.count_of(2) > 0 && fixture.count_of(3) > 0 && fixture.table.is_incomplete(NOW));
+    let kept: usize = (1..40).map(|publisher| fixture.count_of(publisher)).sum();
+    assert_eq!(fixture.table.take_dropped() as usize, 30 + 38 * 200 - kept);
+    fixture.table.close_until(u64::MAX);
+    assert_eq!((fixture.table.entries.bytes(), fixture.table.is_incomplete(NOW)), (0, false));
+}
+
+#[test]
+fn an_overflow_is_reported_until_the_dropped_questions_have_expired_or_for_a_week() {
+    for (data, until_ms) in [(r#"{"expires_at":"2026-01-01T00:01:00Z"}"#, NOW + 60_000), ("{}", NOW + LOSS_MS)] {
+        let mut fixture = Fixture::new();
+        (0..100).for_each(|number| fixture.apply(&format!("s{number}"), 0, &format!(r#"{ASK},"data":{data}"#)));
+        fixture.table.sweep(NOW);
+        assert!(fixture.table.is_incomplete(until_ms - 1) && !fixture.table.is_incomplete(until_ms));
+    }
+}
+
+#[test]
+fn a_session_keeps_its_newest_questions() {
+    let mut fixture = Fixture::new();
+    fixture.table.bytes_max = usize::MAX;
+    for number in 0..=SESSION_QUESTIONS_MAX {
+        fixture.apply("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
+    }
+    assert_eq!((fixture.open().len(), &*fixture.open()[0]), (SESSION_QUESTIONS_MAX, "q1"));
+    assert!(fixture.table.is_incomplete(NOW));
+}
+
+#[test]
+fn an_erased_session_can_ask_the_same_question_again() {
+    let first = format!(r#"{ASK},"seq":1"#);
+    let mut fixture = Fixture::with(&[&first, r#""type":"session.ended""#]);
+    assert!(!fixture.table.erase("s"));
+    fixture.apply("s", 0, &first);
+    assert_eq!(fixture.open(), ["q"]);
+}
+
+#[test]
+fn a_claim_is_remembered_only_while_its_session_has_a_question() {
+    let mut fixture = Fixture::with(&[ASK]);
+    let claims = fixture.table.claims.clone();
+    fixture.table.set_client("s", "first");
+    fixture.table.set_client("quiet", "first");
+    fixture.apply("s", 0, MOVE);
+    assert_eq!(claims.sessions_of("first"), ["s".into()]);
+    fixture.table.set_client("s", "second");
+    assert_eq!((claims.sessions_of("first"), claims.sessions_of("second")), (vec![], vec!["s".into()]));
+    assert!(fixture.table.erase("s"));
+    assert_eq!(claims.sessions_of("second"), []);
+}

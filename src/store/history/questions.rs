@@ -1,0 +1,118 @@
+//! Lists the stored requests whose questions may still be open, so that a start need not search the history for them.
+//!
+//! A request gets its row in the commit that stores it, and loses it once its question has closed. A crash can leave
+//! the row of a closed question, so the caller checks each one against the events that follow it. Rows hold no text of
+//! an event, so an erasure need not scrub them.
+
+use std::sync::Arc;
+
+use rusqlite::params;
+
+use super::HistoryDatabase;
+use super::by_arrival::ScannedEvent;
+use super::query::IndexQuery;
+use super::rows::{EventPlace, HistoryResult, Placement, clamped, unsigned};
+
+/// Summarizes the open questions that a table has dropped. The default stands for none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct QuestionLoss {
+    /// The highest of their arrival numbers.
+    pub(crate) arrival: u64,
+    /// When all of them will have expired, in milliseconds since 1970.
+    pub(crate) until_ms: u64,
+}
+
+/// A change to the list. A question is identified by its request's arrival number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum QuestionChange {
+    Closed(u64),
+    /// The client with this key has claimed the question's session.
+    Claimed(u64, Arc<str>),
+    Lost(QuestionLoss),
+}
+
+/// A request whose question may be open.
+#[derive(Debug)]
+pub(crate) struct QuestionRow {
+    pub(crate) arrival: u64,
+    /// `None` if the session is gone.
+    pub(crate) session: Option<Arc<str>>,
+    pub(crate) placement: Placement,
+    pub(crate) principal: u64,
+    pub(crate) client: Option<String>,
+}
+
+impl HistoryDatabase {
+    pub(super) fn insert_question(&self, session: u64, place: &EventPlace, principal: u64) -> rusqlite::Result<()> {
+        let (epoch, seq) = place.placement;
+        let values = [place.arrival.cast_signed(), session.cast_signed(), epoch, seq, principal.cast_signed()];
+        let insert = "INSERT OR IGNORE INTO question VALUES (?1, ?2, ?3, ?4, ?5, NULL)";
+        self.connection.prepare_cached(insert)?.execute(values).map(drop)
+    }
+
+    /// Gives a row to each request that was stored before the list existed. Does nothing once that has succeeded.
+    pub(crate) fn list_earlier_questions(&mut self, requests: &dyn IndexQuery) -> HistoryResult<()> {
+        if self.connection.query_row("SELECT is_listed FROM question_state", [], |row| row.get(0))? {
+            return Ok(());
+        }
+        self.write(|database| {
+            let mut found = Vec::new();
+            database.scan(0, requests, &mut |event| {
+                if let ScannedEvent::Wanted(name, place, _) = event {
+                    found.push((Box::<str>::from(name), place));
+                }
+                true
+            })?;
+            for (name, place) in found {
+                if let Some(session) = database.session(&name)? {
+                    database.insert_question(session.id, &place, session.principal)?;
+                }
+            }
+            Ok(database.connection.execute_batch("UPDATE question_state SET is_listed = 1")?)
+        })
+    }
+
+    pub(crate) fn question_rows(&self) -> HistoryResult<Vec<QuestionRow>> {
+        let mut select =
+            self.connection.prepare("SELECT arrival, session, epoch, seq, principal, client FROM question")?;
+        let rows = select.query_map([], |row| {
+            Ok(QuestionRow {
+                arrival: unsigned(row, 0)?,
+                session: self.name_of(unsigned(row, 1)?)?,
+                placement: (row.get(2)?, row.get(3)?),
+                principal: unsigned(row, 4)?,
+                client: row.get(5)?,
+            })
+        })?;
+        Ok(rows.collect::<rusqlite::Result<_>>()?)
+    }
+
+    /// Returns the recorded loss, unless its requests have expired.
+    pub(crate) fn question_loss(&self) -> HistoryResult<QuestionLoss> {
+        let loss = self.connection.query_row("SELECT lost_arrival, lost_until_ms FROM question_state", [], |row| {
+            Ok(QuestionLoss { arrival: unsigned(row, 0)?, until_ms: unsigned(row, 1)? })
+        })?;
+        Ok(if loss.arrival > self.bounds.removed { loss } else { QuestionLoss::default() })
+    }
+
+    /// Applies a change. This must run inside [`HistoryDatabase::write`].
+    pub(crate) fn change_question(&self, change: &QuestionChange) -> HistoryResult<()> {
+        match change {
+            QuestionChange::Closed(arrival) => {
+                let delete = "DELETE FROM question WHERE arrival = ?1";
+                self.connection.prepare_cached(delete)?.execute([arrival.cast_signed()])?;
+            }
+            QuestionChange::Claimed(arrival, client) => {
+                let update = "UPDATE question SET client = ?2 WHERE arrival = ?1";
+                self.connection.prepare_cached(update)?.execute(params![arrival.cast_signed(), &**client])?;
+            }
+            QuestionChange::Lost(loss) => {
+                let earlier = self.question_loss()?;
+                let values = [loss.arrival.max(earlier.arrival), loss.until_ms.max(earlier.until_ms)].map(clamped);
+                let update = "UPDATE question_state SET lost_arrival = ?1, lost_until_ms = ?2";
+                self.connection.prepare_cached(update)?.execute(values)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,344 @@
+//! `GET /questions` on one relay: what it lists, whether that can be answered, and what survives a restart.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::cursor::client::{CursorStream, replayed};
+use crate::support::clock::Clock;
+use crate::support::routing::expect_routed;
+use crate::support::*;
+
+const TERMINAL: &str = r#"{"respond_via":["oob"]}"#;
+
+/// How a relay's events reach the next one.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Restart {
+    Snapshot,
+    History,
+    Crash,
+}
+
+const RESTARTS: [Restart; 3] = [Restart::Snapshot, Restart::History, Restart::Crash];
+
+/// Starts relays, one after another, on the same files. Their buffers hold two sessions.
+struct Site {
+    directory: PathBuf,
+    restart: Restart,
+}
+
+impl Site {
+    fn new(restart: Restart) -> Self {
+        Self { directory: scratch_directory("questions"), restart }
+    }
+
+    fn start(&self, cores: usize, configure: impl FnOnce(&mut Options)) -> Relay {
+        Relay::start(|options| {
+            options.token("sesame").env("AEP_CORES", cores).env("AEP_MAX_SESSIONS", 2);
+            options.env("AEP_DATA_DIR", self.directory.display());
+            match self.restart {
+                Restart::Snapshot => options.env("AEP_SNAPSHOT", self.directory.join("snapshot").display()),
+                Restart::History | Restart::Crash => options.env("AEP_HISTORY", "on"),
+            };
+            configure(options);
+        })
+    }
+
+    fn stop(&self, mut relay: Relay) {
+        match self.restart {
+            Restart::Crash => relay.kill(),
+            Restart::Snapshot | Restart::History => assert!(relay.term().success()),
+        }
+    }
+
+    fn database(&self) -> rusqlite::Connection {
+        rusqlite::Connection::open(self.directory.join("history.db")).unwrap()
+    }
+}
+
+fn start(cores: usize) -> Relay {
+    Relay::start(|options| _ = options.token("sesame").env("AEP_CORES", cores))
+}
+
+/// Builds a question whose id is its session's name.
+fn ask(session: &str) -> EventBuilder {
+    event(session, 1).kind("attention.requested").id(session)
+}
+
+fn outcome(kind: &str, session: &str) -> EventBuilder {
+    event(session, 2).kind(kind).text("subject", session)
+}
+
+#[track_caller]
+fn page(relay: &Relay, parameters: &[(&str, &str)]) -> Value {
+    let response = relay.get(&query("/questions", parameters));
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()
+}
+
+/// Returns the items of all pages.
+#[track_caller]
+fn items(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
+    let mut items = Vec::new();
+    let mut before = Some(String::new());
+    while let Some(token) = before {
+        let page = page(relay, &[parameters, &[("before", &token)]].concat());
+        items.extend(page["questions"].as_array().unwrap().iter().cloned());
+        before = page["next"].as_str().map(str::to_owned);
+    }
+    items
+}
+
+#[track_caller]
+fn ids(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<String> {
+    items(relay, parameters).iter().map(|item| item["event"]["id"].as_str().unwrap().to_owned()).collect()
+}
+
+/// Returns why a session's question cannot be answered, or "".
+#[track_caller]
+fn reason(relay: &Relay, session: &str) -> String {
+    let item = &items(relay, &[("session", session)])[0];
+    assert_eq!(item["answerable"], item["reason"].is_null());
+    item["reason"].as_str().unwrap_or_default().to_owned()
+}
+
+fn publish_each(relay: &Relay, events: &[EventBuilder]) {
+    events.iter().for_each(|event| relay.publish(&[event.build()]));
+}
+
+fn asking_agent(relay: &Relay, session: &str) -> Ws {
+    let mut agent = Ws::hello(relay, "emitter", session);
+    agent.text(ask(session).build());
+    agent.sync();
+    agent
+}
+
+#[test]
+fn questions_outlive_the_eviction_of_their_sessions() {
+    let relay = start(4);
+    let sessions: Vec<String> = (0..5000).map(|number| format!("session-{number}")).collect();
+    for (number, hundred) in sessions.chunks(100).enumerate() {
+        let mut events: Vec<String> = hundred.iter().map(|session| ask(session).build()).collect();
+        events.extend(hundred.iter().skip(1).map(|session| outcome("attention.resolved", session).build()));
+        relay.publish(&events);
+        assert_eq!(ids(&relay, &[]).len(), number + 1);
+    }
+    let waiting: Vec<String> = sessions.iter().step_by(100).rev().cloned().collect();
+    assert_eq!(ids(&relay, &[]), waiting);
+    assert_eq!(ids(&relay, &[("limit", "7")]), waiting);
+    assert_eq!(relay.count("sessions"), 500);
+    assert_eq!(page(&relay, &[]).get("incomplete"), None);
+    publish_each(&relay, &[event("session-0", 0).epoch(1), outcome("attention.answered", "session-100")]);
+    assert_eq!(ids(&relay, &[]), waiting[..48]);
+}
+
+#[test]
+fn a_search_through_thousands_of_questions_finds_every_match() {
+    let relay = start(1);
+    let agent_of = |number: usize| if number % 1500 == 0 { "rare" } else { "common" };
+    let events: Vec<String> =
+        (0..4000).map(|number| ask(&format!("s{number}")).agent(agent_of(number)).build()).collect();
+    relay.publish(&events);
+    assert_eq!(ids(&relay, &[("filter", r#"{"agent":"rare"}"#)]), ["s3000", "s1500", "s0"]);
+    assert_eq!(ids(&relay, &[("limit", "1000")]).len(), 4000);
+}
+
+#[test]
+fn parameters_select_questions_and_lower_their_capture_level() {
+    let relay = start(3);
+    let secret = ask("a").capture("full").data(r#"{"kind":"permission","prompt":"secret"}"#);
+    publish_each(&relay, &[secret.clone(), ask("b").text("time", "2026-03-02T00:00:00Z")]);
+    assert_eq!(items(&relay, &[("session", "a")])[0]["event"], secret.build().parse::<Value>().unwrap());
+    assert!(!page(&relay, &[("capture", "metadata")]).to_string().contains("secret"));
+    assert_eq!(ids(&relay, &[("filter", r#"{"session":"b"}"#)]), ["b"]);
+    assert_eq!(ids(&relay, &[("since", "2026-03-01T13:00:00Z")]), ["b"]);
+    assert_eq!(ids(&relay, &[("until", "2026-03-01T13:00:00Z")]), ["a"]);
+    assert_eq!(ids(&relay, &[("limit", "0")]), [""; 0]);
+    for invalid in ["limit=x", "before=x", "before=1-1", "since=x"] {
+        relay.get(&format!("/questions?{invalid}")).expect_refusal(400, "bad-request");
+    }
+    relay.get("/questions?filter=x").expect_refusal(400, "invalid-filter");
+    assert_eq!(relay.get("/events").json()["capabilities"]["experimental"]["questions"]["endpoint"], "/questions");
+}
+
+#[test]
+fn a_stream_from_the_first_pages_cursor_has_every_later_change() {
+    let relay = start(4);
+    publish_each(&relay, &[ask("a"), ask("b")]);
+    let first = page(&relay, &[("limit", "1")]);
+    let later = [outcome("attention.resolved", "a").build(), event("a", 3).kind("attention.requested").build()];
+    relay.publish(&later);
+    assert_eq!(page(&relay, &[("before", first["next"].as_str().unwrap())])["questions"], json!([]));
+    assert_eq!(CursorStream::resume(&relay, "{}", first["cursor"].as_str().unwrap()).replay(), replayed(&[], &later));
+}
+
+#[test]
+fn the_reason_says_what_an_answer_would_get() {
+    let relay = start(3);
+    publish_each(&relay, &[ask("posted"), ask("local").data(TERMINAL)]);
+    let _agent = asking_agent(&relay, "connected");
+    let mut deaf = Ws::hello_with(&relay, "emitter", "deaf", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    deaf.text(ask("deaf").build());
+    deaf.sync();
+    let reasons = ["posted", "local", "connected", "deaf"].map(|session| reason(&relay, session));
+    assert_eq!(reasons, ["no-route", "terminal", "", "unsupported"]);
+    deaf.text(event("connected", 2).build());
+    deaf.sync();
+    assert_eq!(reason(&relay, "connected"), "ambiguous");
+
+    let without_token = Relay::plain();
+    let _agent = asking_agent(&without_token, "connected");
+    assert_eq!(reason(&without_token, "connected"), "unauthorized");
+}
+
+#[test]
+fn a_request_that_arrives_after_a_later_epoch_is_not_listed() {
+    let relay = start(2);
+    publish_each(&relay, &[event("s", 0).epoch(1), ask("s"), ask("other")]);
+    assert_eq!(ids(&relay, &[]), ["other"]);
+}
+
+#[test]
+fn metrics_follow_the_questions_and_their_expiry_without_a_request() {
+    let relay = start(2);
+    let now = SystemTime::now();
+    let time = |at: SystemTime| humantime::format_rfc3339_millis(at).to_string();
+    let gauges = || (relay.metric("open_questions", ""), relay.metric("oldest_question_seconds", "") / 3600);
+    let expiry = json!({"expires_at": time(now + Duration::from_secs(1))}).to_string();
+    let hours_ago = |hours: u64| time(now - Duration::from_secs(hours * 3600));
+    publish_each(&relay, &[ask("a").text("time", &hours_ago(5)).data(&expiry), ask("b").text("time", &hours_ago(2))]);
+    wait_until("only the question without an expiry counts", || gauges() == (1, 2));
+    assert_eq!(ids(&relay, &[]), ["b"]);
+    publish_each(&relay, &[outcome("attention.answered", "b")]);
+    wait_until("no question counts", || gauges() == (0, 0));
+}
+
+#[test]
+fn open_and_moved_questions_survive_a_restart_with_other_cores() {
+    for restart in RESTARTS {
+        let site = Site::new(restart);
+        let mut relay = site.start(3, |_| {});
+        let moved = |session| outcome("attention.timeout", session).data(TERMINAL);
+        let announcement = event("announced", 3).kind("attention.requested").data(TERMINAL);
+        let sessions = ["open", "answered", "restarted", "moved", "continued", "announced", "erased"];
+        publish_each(&relay, &sessions.map(ask));
+        publish_each(&relay, &[moved("moved"), moved("continued"), moved("announced"), announcement]);
+        publish_each(&relay, &[event("open", 2).kind("tool.requested"), event("restarted", 0).epoch(1)]);
+        publish_each(
+            &relay,
+            &[outcome("attention.answered", "answered"), event("continued", 3).kind("tool.requested")],
+        );
+        assert_eq!(relay.request("DELETE", "/history?session=erased", &[], b"").json()["erased"], true);
+        assert_eq!(ids(&relay, &[]), ["announced", "moved", "open"]);
+        let before = items(&relay, &[]);
+        for cores in [5, 1] {
+            site.stop(relay);
+            relay = site.start(cores, |_| {});
+            assert_eq!(items(&relay, &[]), before, "{restart:?}");
+            wait_until("the metric counts them", || relay.metric("open_questions", "") == 3);
+        }
+        publish_each(&relay, &[event("moved", 3).kind("tool.completed"), event("open", 0).epoch(1)]);
+        assert_eq!(ids(&relay, &[]), ["announced"]);
+    }
+}
+
+#[test]
+fn a_waiting_agent_that_reconnects_after_a_restart_can_be_answered() {
+    for restart in RESTARTS {
+        let site = Site::new(restart);
+        let relay = site.start(3, |_| {});
+        let _connected = asking_agent(&relay, "socket");
+        // This agent takes commands on its WebSocket, but posts its question.
+        let mut poster = Ws::hello(&relay, "emitter", "posted");
+        poster.text(event("posted", 0).build());
+        poster.sync();
+        publish_each(&relay, &[ask("posted")]);
+        if restart == Restart::Crash {
+            let claimed = || site.database().query_row("SELECT count(client) FROM question", [], |row| row.get(0));
+            wait_until("the claims are stored", || claimed() == Ok(2));
+        }
+        site.stop(relay);
+        let relay = site.start(2, |_| {});
+        let _stranger = Ws::hello(&relay, "emitter", "stranger");
+        let mut sender = Ws::hello(&relay, "consumer", "page");
+        for session in ["socket", "posted"] {
+            assert_eq!(reason(&relay, session), "no-route");
+            let mut agent = Ws::hello(&relay, "emitter", session);
+            wait_until("the question can be answered", || reason(&relay, session).is_empty());
+            expect_routed(&mut sender, session, &mut agent);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn a_waiting_agent_gets_its_claim_back_after_hours_but_a_question_ends_with_the_history() {
+    let site = Site::new(Restart::History);
+    let clock = Clock::new();
+    let relay = site.start(2, |options| _ = clock.preload(options).env("AEP_HISTORY_AGE", "1d"));
+    drop(asking_agent(&relay, "s"));
+    wait_until("the agent is gone", || reason(&relay, "s") == "no-route");
+    clock.set(5 * 3600);
+    let _agent = Ws::hello(&relay, "emitter", "s");
+    wait_until("the question can be answered", || reason(&relay, "s").is_empty());
+    publish_each(&relay, &[ask("later")]);
+    clock.set(26 * 3600);
+    wait_until("the older question has expired", || ids(&relay, &[]) == ["later"]);
+    site.stop(relay);
+    let relay = site.start(2, |options| _ = clock.preload(options).env("AEP_HISTORY_AGE", "1d"));
+    assert_eq!(ids(&relay, &[]), ["later"]);
+}
+
+#[test]
+fn an_overflow_is_reported_also_after_a_restart() {
+    for restart in RESTARTS {
+        let site = Site::new(restart);
+        let small = |options: &mut Options| _ = options.env("AEP_MAX_BODY", "256KiB").env("AEP_BUFFER_BYTES", "4MiB");
+        let relay = site.start(1, small);
+        let large = ask("large").capture("full").data(&json!({"prompt": "x".repeat(100_000)}).to_string());
+        publish_each(&relay, &[large]);
+        let listed = page(&relay, &[]);
+        assert_eq!((&listed["questions"][0]["truncated"], listed.get("incomplete")), (&json!(true), None));
+        assert!(listed.to_string().len() < 1000);
+        relay.publish(&(0..100).map(|number| ask(&format!("s{number}")).build()).collect::<Vec<_>>());
+        let kept = ids(&relay, &[]);
+        assert_eq!((&*kept[0], &page(&relay, &[])["incomplete"]), ("s99", &json!(true)));
+        wait_until("the loss is counted", || relay.metric("questions_dropped", "") as usize == 101 - kept.len());
+        site.stop(relay);
+        let relay = site.start(1, small);
+        assert_eq!((ids(&relay, &[]), &page(&relay, &[])["incomplete"]), (kept, &json!(true)), "{restart:?}");
+    }
+}
+
+#[test]
+fn the_questions_of_a_history_from_before_the_list_are_found() {
+    let site = Site::new(Restart::History);
+    let relay = site.start(2, |_| {});
+    publish_each(&relay, &[ask("open"), ask("closed"), outcome("attention.resolved", "closed"), ask("moved")]);
+    publish_each(&relay, &[outcome("attention.timeout", "moved").agent("codex")]);
+    let before = items(&relay, &[]);
+    site.stop(relay);
+    site.database().execute_batch("DROP TABLE question; DROP TABLE question_state; PRAGMA user_version = 5").unwrap();
+    for _restart in 0..2 {
+        let relay = site.start(3, |_| {});
+        assert_eq!((items(&relay, &[]), before.len()), (before.clone(), 2));
+        let rows = || site.database().query_row("SELECT count(*) FROM question", [], |row| row.get(0));
+        wait_until("only the open questions have a row", || rows() == Ok(2));
+        site.stop(relay);
+    }
+}
+
+#[test]
+fn the_questions_of_a_snapshot_from_before_the_list_are_found() {
+    let site = Site::new(Restart::Snapshot);
+    let open = ask("open").build();
+    let closed = [ask("closed").build(), outcome("attention.resolved", "closed").build()].join("\n");
+    let sessions = format!("{{\"session\":\"open\"}}\n{open}\n\n{{\"session\":\"closed\"}}\n{closed}\n\n");
+    let content = format!("{{\"aep-relay-snapshot\":1}}\n{sessions}");
+    let sum = crc32fast::hash(content.as_bytes());
+    let last_line = format!("{{\"sessions\":2,\"events\":3,\"crc32\":\"{sum:08x}\"}}\n");
+    fs::write(site.directory.join("snapshot"), content + &last_line).unwrap();
+    assert_eq!(ids(&site.start(2, |_| {}), &[]), ["open"]);
+}
