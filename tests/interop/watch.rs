@@ -8,7 +8,13 @@ mod fields;
 mod fleet;
 mod inbox;
 mod links;
+#[cfg(feature = "cluster")]
+#[allow(dead_code, reason = "the cluster suite uses the rest")]
+#[path = "../cluster/nats.rs"]
+mod nats;
 mod odd_events;
+mod open_list;
+mod opening;
 mod past;
 #[cfg(feature = "client")]
 mod proxied;

@@ -87,7 +87,14 @@ fn the_client_module_needs_no_token_and_is_the_one_in_the_page() {
     assert_eq!((client.status, client.field("content-type")), (200, Some("text/javascript; charset=utf-8")));
     assert_eq!(client.field("access-control-allow-origin"), Some("*"));
     assert!(client.text().contains("export class RelayClient"));
-    assert!(answer(&relay, "GET", "/", &[("Accept", ACCEPT)]).text().contains(&client.text()));
+    // The page leaves out the lines that hold only a comment.
+    let page = answer(&relay, "GET", "/", &[("Accept", ACCEPT)]).text();
+    let code = |text: &str| -> String {
+        let is_comment = |line: &&str| ["//", "*"].iter().any(|start| line.starts_with(start));
+        let is_doc = |line: &&str| *line == "/**" || (line.starts_with("/**") && line.ends_with("*/"));
+        text.lines().map(str::trim).filter(|line| !is_comment(line) && !is_doc(line)).collect()
+    };
+    assert!(code(between(&page, "<script type=\"module\">", "</script>")).starts_with(&code(&client.text())));
     let again = answer(&relay, "GET", "/client.js", &[("If-None-Match", client.field("etag").expect("a tag"))]);
     assert_eq!((again.status, again.body.len()), (304, 0));
 }

@@ -47,8 +47,9 @@ const SCRIPT: &str = concat!(
     include_str!("script/commands.js"),
     include_str!("script/view.js"),
     include_str!("script/loader.js"),
-    include_str!("script/older.js"),
-    include_str!("script/answerable.js"),
+    include_str!("script/preview.js"),
+    include_str!("script/reader.js"),
+    include_str!("script/closed.js"),
     include_str!("script/follow.js"),
     include_str!("script/controls.js"),
 );
@@ -56,7 +57,7 @@ const SCRIPT: &str = concat!(
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
-    let script = CLIENT_SOURCE.to_owned() + &without_comment_lines(SCRIPT);
+    let script = without_comment_lines(CLIENT_SOURCE) + &without_comment_lines(SCRIPT);
     let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
@@ -81,7 +82,14 @@ const fn route(pattern: &'static str) -> Path<OwnEndpoint> {
 
 /// Removes the lines of JavaScript that hold only a comment, which keeps a page small.
 pub(crate) fn without_comment_lines(script: &str) -> String {
-    script.split_inclusive('\n').filter(|line| !is_comment(line.trim())).collect()
+    let mut is_in_block = false;
+    let is_code = |line: &&str| {
+        let line = line.trim();
+        let was_in_block = is_in_block;
+        is_in_block = if was_in_block { !line.ends_with("*/") } else { line == "/**" };
+        !was_in_block && !is_in_block && !is_comment(line)
+    };
+    script.split_inclusive('\n').filter(is_code).collect()
 }
 
 /// Returns whether a line of JavaScript holds only a comment.

@@ -30,7 +30,7 @@ fn answered(session: &str, seqs: std::ops::Range<u64>, bytes: usize) -> Vec<Stri
 
 /// Publishes 200 old sessions, a huge one, and a long one. Returns their agent, which has three questions open.
 ///
-/// Each of the three parts exceeds the budget by itself, even in the few types of event that the page replays.
+/// Each of the three parts exceeds the budget by itself.
 fn publish_history(relay: &Relay) -> Ws {
     let mut agent = Ws::hello_with(relay, "emitter", "coder", ANSWERS_ONLY);
     let ask = |session: &str, seq, id: &str| {
@@ -66,11 +66,11 @@ fn open_link(page: &mut Page, relay: &Relay, link: &str) -> Proxy {
     wire
 }
 
-/// Waits for `count` questions that can be answered, and allows the first once the wire has stalled. Returns its id.
+/// Waits for `count` questions that can be answered, and allows the first while the wire is stalled. Returns its id.
 #[track_caller]
 fn allow(page: &mut Page, wire: &Proxy, agent: &mut Ws, count: usize) -> Value {
     wait_for_count(page, ".choices button:enabled", 2 * count);
-    wait_until("the history uses up the budget", || wire.is_spent());
+    wire.stall_after(0);
     page.press(ALLOW, "Allow");
     let mut answer = agent.json();
     assert_eq!(answer["data"]["answer"]["option"], "allow");

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::question;
+use super::{question, wait_for_count};
 use crate::admin;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
@@ -94,6 +94,7 @@ fn nonconforming_events_break_neither_page() {
     page.wait_for("#events-title", "loaded");
     page.wait("the title", &format!("document.title === '({}) aep-relay'", SESSIONS.len()));
     page.wait("all sessions", &format!("document.querySelectorAll('#sessions li').length === {}", SESSIONS.len()));
+    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
     for index in 0..SESSIONS.len() {
         page.evaluate(&format!("document.querySelectorAll('#sessions button')[{index}].click()"));
         page.wait_for(".question pre", "last of");

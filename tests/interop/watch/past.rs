@@ -76,17 +76,12 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
         let next = event(name, 2).kind(next).text("subject", &format!("q-{name}"));
         [started, asked, next, event(name, 3).kind(last)].map(|event| event.build())
     };
-    // These four precede the recent events.
+    // These four are not on the first page of sessions.
     relay.publish(&[session("unlisted", true, "tool.completed"), session("dormant", false, "tool.completed")].concat());
     relay.publish(&[session("ancient", false, "session.ended"), session("early", true, "tool.completed")].concat());
     // The answer to a later question leaves the first one open.
     let later = question("unlisted", 4).id("later").build();
     relay.publish(&[later, event("unlisted", 5).kind("attention.resolved").text("subject", "later").build()]);
-    for first in (0..100_000).step_by(1000) {
-        relay.publish(&Vec::from_iter(
-            (first..first + 1000).map(|seq| event("busy", seq).kind("tool.completed").build()),
-        ));
-    }
     for number in 0..700 {
         if number == 400 {
             // The end of another run leaves the question open.
@@ -107,19 +102,6 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     page.wait_for("#sessions .name", "dormant label");
     page.fill("#find", "ancient label");
     page.wait_for("#sessions .name", "ancient label");
-
-    // A proxy delays the discovery document, and then answers with its own page. The page is live meanwhile.
-    let proxy = "const direct = fetch;
-        const held = new Promise((resolve) => (window.release = resolve));
-        window.fetch = (url, options) => String(url).endsWith('/events') && options?.signal
-            ? held.then(() => new Response('<html>')) : direct(url, options);";
-    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": proxy }));
-    page.visit(&format!("http://{}/?again", relay.address()));
-    page.wait_for("#link", "live");
-    page.wait_for("#questions", "May early?");
-    assert_eq!(page.evaluate("document.querySelector('#questions').textContent.includes('May unlisted?')"), false);
-    page.evaluate("release()");
-    page.wait_for("#questions", "May unlisted?");
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
 
@@ -160,33 +142,36 @@ fn the_page_lists_older_sessions_on_demand() {
     let directory = scratch_directory("page-older");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
     relay.publish(&Vec::from_iter(
-        (0..1200).map(|number| event(&format!("s{number}"), 0).kind("tool.completed").build()),
+        (0..500).map(|number| event(&format!("s{number}"), 0).kind("tool.completed").build()),
     ));
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    page.wait_for("#total", "500+");
+    page.wait_for("#total", "200+");
     page.press("#more", "Show more");
-    wait_for_count(&mut page, "#sessions li", 1000);
+    wait_for_count(&mut page, "#sessions li", 400);
     page.press("#more", "Show more");
-    wait_for_count(&mut page, "#sessions li", 1200);
+    wait_for_count(&mut page, "#sessions li", 500);
     wait_for_count(&mut page, "#more[hidden]", 1);
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
 
 #[test]
 #[ignore = "needs Chromium"]
-fn the_page_does_not_read_unlisted_sessions_that_its_replay_has_covered() {
+fn the_page_names_many_waiting_sessions_with_few_requests() {
     let program = Chromium::find();
     let directory = scratch_directory("page-covered");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
-    // These sessions count from 1, so only the list shows which event is their first.
     for (numbers, last) in [(0..100, "attention.requested"), (100..700, "session.ended")] {
         relay.publish(&Vec::from_iter(numbers.flat_map(|number| {
             let name = format!("s{number}");
-            [event(&name, 1).kind("session.started").build(), question(&name, 2).kind(last).build()]
+            let started =
+                event(&name, 1).kind("session.started").data(&json!({"label": format!("job {number}")}).to_string());
+            [started.build(), question(&name, 2).kind(last).build()]
         })));
     }
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait("100 questions", "document.title.includes(100)");
+    let names = "[...document.querySelectorAll('#questions h3 a')].filter((link) => link.text.startsWith('job'))";
+    page.wait("their names", &format!("{names}.length === 100"));
     wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
     let requests = history_requests(&mut page);
     assert!((1..60).contains(&requests), "{requests} requests");

@@ -41,6 +41,8 @@ fn the_state_is_right_after_every_recorded_hook() {
     let relay = Relay::plain();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for("#link", "live");
+    // The page reads the states of the rows that are on the screen.
+    page.resize(1280, 12_000);
 
     // The events up to each line become a session of their own, so that one page shows every state.
     let mut expected = BTreeMap::new();

@@ -86,6 +86,7 @@ fn a_silent_session_stops_waiting_unless_its_question_can_still_be_answered() {
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame&session=ended", relay.address()));
     page.wait_for("#link", "live");
     wait_for_count(&mut page, "#questions .question", 3);
+    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
     let expected = json!({
         "connected": "1 question waiting", "held": "1 question waiting", "recent": "Waiting in the terminal",
         "closed terminal": "silent", "killed": "silent", "ended": "ended",

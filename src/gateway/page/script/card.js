@@ -133,6 +133,10 @@ class QuestionCard {
     this.element.classList.toggle("terminal", isInTerminal);
     if (isInTerminal) this.obstacle = "Waiting in the terminal. Answer in the agent's own interface.";
 
+    if (this.question.isTruncated) {
+      this.obstacle = "The relay no longer has the text of this large question. Answer it in the agent or with aep-relay send.";
+      return;
+    }
     const args = cause?.type === "tool.requested" ? (cause.data.args ?? cause.data.args_redacted) : undefined;
     const content = JSON.stringify([subject, data, oddData, args]);
     if (content.length > QUESTION_CHARS) {

@@ -1,12 +1,16 @@
 // @ts-check
 // Starts the watch page, connects its buttons and fields, and draws it.
 /* global $, EventList, Follower, Inbox, ROWS_MAX, Search, SessionView, base, compile, count, el, fetchWhole,
-   isNarrowed, localTime, messageOf, quoted, randomId, redraw, rememberToken, savedToken, setText, showLink, signIn, signOut, state */
+   isNarrowed, localTime, messageOf, quoted, randomId, recallExpired, redraw, rememberToken, savedToken, setText,
+   showLink, signIn, signOut, state */
 
 /** Milliseconds before an unreachable relay is asked again to check the token. */
 const SIGN_IN_RETRY = 2000;
 /** Maximum milliseconds for which a pressed pointer holds the page still. A browser does not report every release. */
 const PRESS_MS = 2000;
+
+/** The sessions of this many of the newest events get their names in the event list. */
+const NAMED_EVENTS = 50;
 
 const follower = new Follower();
 const { roster } = follower;
@@ -28,17 +32,16 @@ function draw() {
   const { sessions, recent } = follower;
   follower.showDelay();
   follower.announce();
-  if (view) follower.loader?.want(view.name, true);
   follower.listOlder();
   const listed = sessions.draw(!!follower.older);
-  follower.loader?.wantVisible(listed, !!sessions.search.words.length);
-  $("sessions").ariaBusy = String(!follower.isCurrent || follower.isListing || follower.isSearching || !!follower.loader?.wanted.size);
   const session = view && sessions.byName.get(view.name);
   inbox.draw();
+  loadShown(listed);
+  $("sessions").ariaBusy = String(follower.isBusy);
   if ((view && session?.activity !== "ended") || sessions.hasQuestions) roster.poll();
   view?.draw(session, eventList);
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name));
-  $("first").hidden = !follower.isCurrent || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
+  $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
   const hint = sessions.byName.size ? "Select a session to load its earlier events." : "";
   const damage = view?.isDamaged ? "Events that are damaged on the relay's disk are missing. " : "";
@@ -51,6 +54,23 @@ function draw() {
   setText($("pulse"), `${pulse.rate < 10 ? pulse.rate.toFixed(1) : count(Math.round(pulse.rate))} events/s`);
 }
 
+/** Loads what the cards and the visible rows say about their sessions. @param {Session[]} listed */
+function loadShown(listed) {
+  const { loader, sessions, recent } = follower;
+  if (!loader) return;
+  const selected = state.view && sessions.byName.get(state.view.name);
+  if (selected) loader.loadRow(selected);
+  const cards = [...inbox.open.keys(), ...inbox.closed.map(({ question }) => question)];
+  const events = state.view ? [] : recent.entries.slice(-NAMED_EVENTS).flatMap(({ event }) => event ?? []);
+  for (const { session: name } of [...cards, ...events]) {
+    const session = name !== undefined && sessions.byName.get(name);
+    if (session) loader.loadName(session);
+  }
+  loader.loadVisible(listed);
+  loader.loadSilent();
+  if (sessions.search.words.length) loader.loadForSearch();
+}
+
 function tick() {
   const seconds = (performance.now() - pulse.at) / 1000;
   if (seconds > 0.5) {
@@ -58,6 +78,7 @@ function tick() {
     Object.assign(pulse, { at: performance.now(), arrivals: follower.arrivals });
   }
   follower.announce();
+  follower.pollMoved();
   if (state.view?.error && state.view.before === undefined && follower.isCurrent) state.view.load();
   redraw();
 }
@@ -65,9 +86,17 @@ function tick() {
 /** Selects a session, and shows one of its questions first. @param {string} session @param {string} id */
 function openQuestion(session, id) {
   if (state.view?.name !== session) selectSession(session);
-  inbox.linked = { session, id };
+  inbox.linked = { session, id, isRead: follower.isListed };
   saveAddress();
   draw();
+}
+
+/** @param {AepEvent[]} events A page of the selected session's events. */
+function onViewLoad(events) {
+  const session = events.map((event) => follower.sessions.apply(event)).at(-1);
+  // A view of the past lacks the later answers.
+  if (session && state.view && !state.until) recallExpired(session, state.view.store.sorted().flatMap(({ event }) => event ?? []));
+  eventList.refresh();
 }
 
 /** Selects a session. Without a name, or with that of the selected session, shows all sessions. @param {string} [name] */
@@ -76,7 +105,7 @@ function selectSession(name) {
   previous?.close();
   inbox.linked = undefined;
   const isShown = name !== undefined && name !== previous?.name;
-  state.view = isShown ? new SessionView(roster, name, () => eventList.refresh()) : undefined;
+  state.view = isShown ? new SessionView(roster, name, onViewLoad) : undefined;
   if (follower.isListed) state.view?.reload(follower.isSplit);
   $("watch").classList.toggle("selected", isShown);
   $("line").hidden = !isShown;

@@ -27,7 +27,7 @@ class Inbox {
   closed = [];
   /** The closed questions that have had their line. @type {WeakSet<Question>} */
   reported = new WeakSet();
-  /** The question that a link or a notification names. @type {{session: string, id: string, isShown?: boolean, outcome?: string} | undefined} */
+  /** The question that a link or a notification names. @type {{session: string, id: string, isRead?: boolean, isShown?: boolean, outcome?: string} | undefined} */
   linked;
   /** The place and state of each card at the last drawing. @type {WeakMap<QuestionCard, {top: number, isDisabled: boolean, timer: number}>} */
   places = new WeakMap();
@@ -41,8 +41,8 @@ class Inbox {
   }
 
   /** Returns whether a question is the linked one, or continues it in the terminal. @param {Question} question */
-  isLinked({ session, id, continues }) {
-    return session === this.linked?.session && (id === this.linked.id || continues === this.linked.id);
+  isLinked({ session, ids }) {
+    return session === this.linked?.session && ids.includes(this.linked.id);
   }
 
   hideClosed() {
@@ -87,7 +87,7 @@ class Inbox {
     const { sessions, isCurrent } = this.follower;
     // During a replay, a question can look open although its answer follows.
     const all = isCurrent ? sessions.shownQuestions() : [...this.open.keys()].filter(({ closed }) => !closed);
-    for (const question of this.open.keys()) if (question.closed && !question.wasOver) this.report(question);
+    for (const question of this.open.keys()) if (question.closed) this.report(question);
     if (isCurrent) {
       // An expired question explains why the selected session's agent has stopped waiting.
       const latest = [...(state.view && sessions.byName.get(state.view.name)?.questions.byId.values()) ?? []].at(-1);
@@ -111,16 +111,21 @@ class Inbox {
   }
 
   linkedQuestion() {
-    const questions = this.linked && this.follower.sessions.byName.get(this.linked.session)?.questions.byId;
-    return [...(questions?.values() ?? [])].findLast((question) => this.isLinked(question));
+    return this.linked && this.follower.sessions.byName.get(this.linked.session)?.questions.find(this.linked.id);
   }
 
   /** Says why the first card is not the linked question, so that nobody answers it by mistake. */
   linkNotice() {
     if (this.linked?.outcome) return `The linked question has closed. ${this.linked.outcome}`;
     if (!this.linked || this.linked.isShown) return "";
-    const isMissing = this.follower.knows(this.linked.session) && !this.linkedQuestion();
+    const isMissing = this.linked.isRead && !this.linkedQuestion();
     return isMissing ? "The linked question is not here. The relay no longer has it, or your token may not read it." : "Loading the linked question…";
+  }
+
+  /** Says why the cards may not be all open questions. @param {number} total */
+  extentNotice(total) {
+    const overflow = this.follower.reader?.isIncomplete ? "Open questions may be missing, because the relay's table of questions has overflowed. " : "";
+    return overflow + (total > OPEN_CARDS ? `${count(total - OPEN_CARDS)} more will appear as these close.` : "");
   }
 
   draw() {
@@ -133,7 +138,7 @@ class Inbox {
     const linked = [...open, ...this.closed].find(({ question }) => this.isLinked(question));
     const isArrival = !!linked && !this.linked?.isShown;
     if (isArrival && this.linked) Object.assign(this.linked, { isShown: true, outcome: linked.question.closed });
-    const notice = this.linkNotice() || (all.length > OPEN_CARDS ? `${count(all.length - OPEN_CARDS)} more will appear as these close.` : "");
+    const notice = [this.linkNotice(), this.extentNotice(all.length)].join(" ").trim();
     setText($("missing"), notice);
     setText($("waiting"), waiting ? `${count(waiting)} waiting` : "none waiting");
     $("inbox").hidden = !open.length && !this.closed.length && !notice;

@@ -1,134 +1,185 @@
 // @ts-check
-// Reads the names, runs and questions of sessions one session at a time. The page does this if the relay keeps its
-// history on disk or in a cluster, where a replay of all sessions could take minutes.
-/* global QUESTIONS, SESSIONS, eventsOf, redraw */
-/* exported LOADED_EVENTS, SessionLoader */
+// Reads the names and states of the sessions that the page shows or searches. It never opens or closes a question.
+/* global MARKS, RUN_END_TYPES, RelayError, SUBAGENT_TYPES, eventsOf, isFilterable, parseEvent, redraw */
+/* exported SessionLoader */
 
-/** Maximum requests in flight. An urgent session need not wait for the others. */
-const LOADS = { usual: 2, urgent: 5 };
-/** Maximum events read per session. Older ones can only change its name. */
-const LOADED_EVENTS = 25 * QUESTIONS;
-/** Maximum names that the loader remembers. It reads a forgotten session again when that is needed. */
-const TRACKED_SESSIONS = 3 * SESSIONS;
+/** Maximum sessions per request. After eight sessions without a match, a cluster would search its whole stream. */
+const BATCH = { shown: 7, searched: 50 };
+/** Maximum characters that the names of a request take in its URL. */
+const BATCH_CHARS = 3000;
+/** Maximum requests in flight for each part. */
+const LOADS = 2;
 /** Milliseconds before a failed request is repeated. */
 const LOAD_RETRY = 2000;
 
-class SessionLoader {
-  /** The listed sessions that have not been read, each with the live events that wait for that. @type {Map<string, AepEvent[]>} */
-  unread = new Map();
-  /** The sessions to read next. @type {string[]} */
-  queue = [];
-  /** The sessions that are queued or being read. @type {Set<string>} */
-  wanted = new Set();
-  running = 0;
-  /** Whether the recent events of all sessions are being replayed. */
-  isReplaying = true;
-  /** How many more visible rows may be read during that replay, which keeps reordering them. */
-  earlyRows = 20;
-  /** The id of each listed session's first event. @type {Map<string, string>} */
-  firstIds = new Map();
-  /** The id of each session's first replayed event, for sessions that are listed later. @type {Map<string, string>} */
-  replayedIds = new Map();
-  /** Whether the relay has sessions that are not listed. Any new name may then have earlier events. */
-  isPartial = false;
+/** @param {Session} session */
+const urlLength = ({ name }) => String(new URLSearchParams({ "": JSON.stringify(name) })).length + 2;
 
-  /**
-   * @param {RelayClient} client
-   * @param {Record<string, unknown>} filter Selects the events to read.
-   * @param {AbortSignal} signal
-   * @param {(stored: AepEvent[], live: AepEvent[]) => void} onLoad Receives a session's events, oldest first.
-   */
-  constructor(client, filter, signal, onLoad) {
-    this.client = client;
-    this.filter = filter;
+/** Returns whether a filter can list a session among others. @param {Session} session */
+const isBatchable = (session) => isFilterable(session.name) && urlLength(session) <= BATCH_CHARS;
+
+/** Returns whether the relay would refuse the same request again. @param {unknown} error */
+const isFinal = (error) => error instanceof RelayError && [400, 414, 431].includes(error.status);
+
+/** Reads one part of what the page shows about sessions, once for each session. */
+class PartLoader {
+  /** @type {WeakSet<Session>} */
+  done = new WeakSet();
+  /** The sessions to read next, those on the screen first. @type {Record<keyof BATCH, Set<Session>>} */
+  queues = { shown: new Set(), searched: new Set() };
+  /** @type {Set<Session>} */
+  reading = new Set();
+  running = 0;
+  /** Whether the latest request has failed. */
+  isFailing = false;
+
+  /** @param {(sessions: Session[]) => Promise<void>} read @param {AbortSignal} signal @param {() => void} onLoad */
+  constructor(read, signal, onLoad) {
+    this.read = read;
     this.signal = signal;
     this.onLoad = onLoad;
   }
 
-  /** @param {string} name @param {string} firstId */
-  add(name, firstId) {
-    if (this.replayedIds.get(name) === firstId && !this.wanted.has(name)) this.unread.delete(name);
-    if (this.firstIds.has(name)) return;
-    this.unread.set(name, []);
-    this.firstIds.set(name, firstId);
-    if (this.firstIds.size <= TRACKED_SESSIONS) return;
-    const [oldest] = this.firstIds.keys();
-    this.firstIds.delete(oldest);
-    this.replayedIds.delete(oldest);
-    if (!this.wanted.has(oldest)) this.unread.delete(oldest);
+  /** Treats a session as read. @param {Session} session */
+  skip(session) {
+    this.done.add(session);
   }
 
-  /** Returns whether a session may have events that the page has yet to read. @param {string} name */
-  isUnread(name) {
-    if (this.isPartial) this.add(name, "");
-    return this.unread.has(name);
+  /** Reads a session unless that has been done. Returns whether it has. @param {Session} session @param {keyof BATCH} [purpose] */
+  load(session, purpose = "shown") {
+    if (this.done.has(session)) return true;
+    if (this.reading.has(session) || this.queues.shown.has(session)) return false;
+    this.queues.searched.delete(session);
+    this.queues[purpose].add(session);
+    if (this.running < LOADS) this.run();
+    return false;
   }
 
-  /** Reads the sessions whose rows are on the screen, and during a search a few more each time. @param {Session[]} listed @param {boolean} isSearching */
-  wantVisible(listed, isSearching) {
-    for (const { name, row } of listed) {
-      const box = this.isUnread(name) && !this.wanted.has(name) && row?.getBoundingClientRect();
-      if (box && box.bottom > 0 && box.top < innerHeight && (!this.isReplaying || this.earlyRows-- > 0)) this.want(name);
+  /** Takes the sessions for one request from a queue. */
+  nextBatch() {
+    const purpose = this.queues.shown.size ? "shown" : "searched";
+    /** @type {Session[]} */
+    const batch = [];
+    let chars = 0;
+    for (const session of this.queues[purpose]) {
+      chars += urlLength(session);
+      if (batch.length === BATCH[purpose] || (batch.length && chars > BATCH_CHARS)) break;
+      batch.push(session);
+      this.queues[purpose].delete(session);
     }
-    if (isSearching && !this.queue.length) for (const name of [...this.unread.keys()].slice(0, 50)) this.want(name);
-  }
-
-  /** Reads a session unless that has been done. @param {string} name */
-  want(name, isUrgent = false) {
-    if (!this.isUnread(name)) return;
-    const index = this.wanted.has(name) ? this.queue.indexOf(name) : this.queue.push(name) - 1;
-    if (isUrgent && index > 0) this.queue.unshift(...this.queue.splice(index, 1));
-    this.wanted.add(name);
-    if (this.queue.length && this.running < LOADS[isUrgent ? "urgent" : "usual"]) this.run();
-  }
-
-  /** Keeps a live event until the earlier events of its session have been read. Returns whether it did. @param {AepEvent} event */
-  defer(event) {
-    const name = event.session ?? "";
-    const waiting = this.isUnread(name) && this.unread.get(name);
-    if (!waiting) return false;
-    if (this.isReplaying && !this.wanted.has(name)) {
-      // A replay that has a session's first event has the others too.
-      if (this.firstIds.get(name) === event.id || (event.epoch === 0 && event.seq === 0)) this.unread.delete(name);
-      else if (!this.replayedIds.has(name)) this.replayedIds.set(name, event.id);
-      return false;
-    }
-    // The relay has stored these events too, so the request finds any that are dropped here.
-    if (waiting.push(event) > LOADED_EVENTS) waiting.shift();
-    this.want(name, true);
-    return true;
+    return batch;
   }
 
   async run() {
     this.running++;
-    for (let name; !this.signal.aborted && (name = this.queue.shift()) !== undefined; ) {
-      const stored = await this.read(name).catch(() => undefined);
-      if (this.signal.aborted) break;
-      if (!stored) {
-        this.queue.push(name);
-        await new Promise((resolve) => setTimeout(resolve, LOAD_RETRY));
-        continue;
+    // The caller is about to ask for more sessions.
+    await undefined;
+    for (let batch; !this.signal.aborted && (batch = this.nextBatch()).length; ) {
+      // After a gap, `done` is replaced, and this request may be too old.
+      const { done } = this;
+      for (const session of batch) this.reading.add(session);
+      const isDone = await this.read(batch).then(() => true, isFinal);
+      this.isFailing = !isDone;
+      if (!isDone) await new Promise((resolve) => setTimeout(resolve, LOAD_RETRY));
+      for (const session of batch) {
+        this.reading.delete(session);
+        if (isDone) done.add(session);
       }
-      const live = this.unread.get(name) ?? [];
-      this.unread.delete(name);
-      this.wanted.delete(name);
-      this.onLoad(stored, live);
+      // The next frame asks again for a session that has failed, if it is still shown.
+      if (!this.signal.aborted) this.onLoad();
       redraw();
     }
     this.running--;
   }
+}
 
-  /** @param {string} name */
-  async read(name) {
-    /** @type {AepEvent[]} */
-    const events = [];
+class SessionLoader {
+  /** @param {RelayClient} client @param {SessionList} sessions @param {AbortSignal} signal @param {() => void} onLoad */
+  constructor(client, sessions, signal, onLoad) {
+    this.client = client;
+    this.sessions = sessions;
+    this.signal = signal;
+    const part = (/** @type {(batch: Session[]) => Promise<void>} */ read) => new PartLoader(read, signal, onLoad);
+    /** The first and the latest event. */
+    this.bounds = part((batch) => this.readEnds(batch, {}, "none"));
+    /** The label and the directory. */
+    this.names = part((batch) => this.readEnds(batch, { type: "session.started" }));
+    /** The first prompt, and how the latest run began or ended. */
+    this.runs = part((batch) => this.readEnds(batch, { type: ["run.started", ...RUN_END_TYPES] }));
+    /** The recent runs and subagents, which can overlap. */
+    this.activities = part((batch) => this.readActivities(batch));
+    this.parts = [this.bounds, this.names, this.runs, this.activities];
+  }
+
+  get isBusy() {
+    return this.parts.some(({ running }) => running);
+  }
+
+  /** Reads nothing of a session, because the page has followed it from its first event. @param {Session} session */
+  skip(session) {
+    for (const part of this.parts) part.skip(session);
+  }
+
+  /** Reads each session again when it is next shown. */
+  forget() {
+    for (const part of this.parts) part.done = new WeakSet();
+  }
+
+  /** Reads a session's name. Returns whether there is no reason to wait for it any longer. @param {Session} session */
+  loadName(session) {
+    const isRead = !!session.label || (this.names.load(session) && (!!session.givenName || this.runs.load(session)));
+    return isRead || this.names.isFailing || this.runs.isFailing;
+  }
+
+  /** Reads all that a session's row shows. @param {Session} session */
+  loadRow(session) {
+    this.names.load(session);
+    this.runs.load(session);
+    if (this.bounds.load(session) && !session.questions.open.length) this.activities.load(session);
+  }
+
+  /** Reads the sessions whose rows are on the screen, or less than a screen below it. @param {Session[]} listed */
+  loadVisible(listed) {
+    for (const session of listed) {
+      const box = this.parts.some(({ done }) => !done.has(session)) && session.row?.getBoundingClientRect();
+      if (box && box.bottom > 0 && box.top < 2 * innerHeight) this.loadRow(session);
+    }
+  }
+
+  /** Reads the latest event of each session whose question is hidden because the session seems to be silent. */
+  loadSilent() {
+    for (const session of this.sessions.byName.values()) if (session.questions.open.length && session.isSilent) this.bounds.load(session);
+  }
+
+  /** Reads what a search examines, the most recently active sessions first. */
+  loadForSearch() {
+    const sessions = [...this.sessions.byName.values()].sort((a, b) => b.lastMs - a.lastMs);
+    for (const part of [this.names, this.runs]) for (const session of sessions) part.load(session, "searched");
+  }
+
+  /** Reads the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
+  async readEnds(batch, filter, capture) {
+    const { client, signal } = this;
+    const names = new Map(batch.filter(isBatchable).map((session) => [session.name, session]));
     /** @type {string | null | undefined} */
     let before;
-    while (before !== null && events.length < LOADED_EVENTS) {
-      const page = await this.client.history(name, { filter: this.filter, limit: 1000, before, signal: this.signal });
-      events.unshift(...eventsOf(page));
+    while (names.size && before !== null) {
+      const page = await client.sessions({ filter: { ...filter, session: [...names.keys()] }, capture, before, signal });
+      for (const { session, first, latest } of page.sessions) for (const event of [first, latest]) names.get(session)?.apply(parseEvent("", event));
       before = page.next;
     }
-    return events;
+    for (const session of batch.filter((one) => !isBatchable(one))) await this.readRecent(session, { filter, capture });
+  }
+
+  /** @param {Session[]} batch */
+  async readActivities(batch) {
+    const filter = { type: ["session.ended", "run.started", ...RUN_END_TYPES, ...SUBAGENT_TYPES] };
+    await Promise.all(batch.map((session) => this.readRecent(session, { filter, capture: "none" })));
+  }
+
+  /** Reads a session's latest matching events. @param {Session} session @param {import("../client.js").PageQuery} query */
+  async readRecent(session, query) {
+    const page = await this.client.history(session.name, { ...query, limit: MARKS, signal: this.signal });
+    for (const event of eventsOf(page)) session.apply(event);
   }
 }

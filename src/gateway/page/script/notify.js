@@ -46,8 +46,12 @@ class Notifier {
     for (const question of questions) if (!this.known?.has(question)) this.known?.set(question, undefined);
   }
 
-  /** Announces new questions, and withdraws the notifications of closed ones. @param {Session[]} waiting */
-  update(waiting) {
+  /**
+   * Announces new questions, and withdraws the notifications of closed ones.
+   * @param {Session[]} waiting
+   * @param {(session: Session) => boolean} loadName Starts to load a session's name. Returns whether that has ended.
+   */
+  update(waiting, loadName) {
     const title = waiting.length ? `(${waiting.length}) aep-relay` : "aep-relay";
     if (document.title !== title) document.title = title;
     const open = new Map(waiting.flatMap((session) => session.questions.open.map((question) => [question, session])));
@@ -61,6 +65,7 @@ class Notifier {
     for (const [question, session] of open) {
       if (known.has(question)) continue;
       const hasRoom = this.isEnabled && [...known.values()].filter(Boolean).length < NOTIFICATIONS;
+      if (hasRoom && !loadName(session)) continue;
       known.set(question, hasRoom ? this.show(session, question) : undefined);
     }
   }

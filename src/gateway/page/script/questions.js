@@ -1,15 +1,14 @@
 // @ts-check
-// Tracks which questions (`attention.requested`) of a session still wait for an answer.
-/* global asText, comparePositions, firstLine, itemsOf, mainArgument, member, parseTime, relayNow, says */
-/* exported Questions */
+// Tracks which questions (`attention.requested`) of a session still wait for an answer. Live events close them by the
+// rules of `GET /questions`. The rules that need a session's past are left to the relay, which `QuestionReader` asks.
+/* global asText, comparePositions, firstLine, itemsOf, member, parseTime, relayNow, says */
+/* exported Questions, movesToTerminal */
 
 /** Maximum number of questions remembered per session. Closed ones are forgotten first, then the oldest. */
 const QUESTIONS = 200;
 
 /** The agents whose older hooks leave a question to the terminal after a timeout, without saying so. */
 const TERMINAL_AGENTS = ["claude-code", "codex"];
-/** The types of event that show that an agent no longer waits at its prompt. The end of its run does so too. */
-const STEPS = /^(tool\.|run\.started$|session\.started$|delegation\.subagent\.stopped$)/;
 const DISMISSED_KEY = `aep-relay dismissed ${location.pathname}`;
 const DISMISSED = "Dismissed on this page.";
 /** Maximum dismissed questions that the browser remembers. The oldest of them appears again after a reload. */
@@ -29,6 +28,7 @@ const CLOSED_BY = new Map([
 /**
  * @typedef {object} Question
  * @property {string} id
+ * @property {string[]} ids The ids by which an event can name it: also those that it had before it moved to the terminal.
  * @property {string} session
  * @property {string} [run]
  * @property {number} epoch
@@ -38,17 +38,16 @@ const CLOSED_BY = new Map([
  * @property {string} gist The request in one line.
  * @property {boolean} isInTerminal Whether it can be answered only in the agent's own interface.
  * @property {AepEvent} [event] The request, until an event closes the question.
- * @property {string} [continues] The id of the question that this one continues in the terminal.
+ * @property {boolean} [isMoved] Whether it continues another question in the terminal.
  * @property {boolean} [isContinued] Whether another question continues this one.
  * @property {boolean} [isInferred] Whether it has no request of its own, so that no event will close it.
- * @property {number} [checkedAt] When the page last searched the history for the end of an inferred question.
- * @property {boolean} [wasOver] Whether the first such search showed that it had ended before the page learned of it.
- * @property {string} [closingCall] The id of the tool event that ended an inferred question.
- * @property {boolean} [isPending] Whether it is not shown yet, because its end may be about to arrive.
+ * @property {boolean} [isTruncated] Whether the relay no longer has the request's payload.
+ * @property {"backlog" | "list"} [pending] Why it is not shown yet: its end may be about to arrive, or the relay has to confirm it.
  * @property {boolean} [isHeld] Whether the page has told the agent that someone is there to answer.
  * @property {boolean} [isDenied]
  * @property {string} [closed] Why the question no longer waits.
  * @property {boolean} [isExpired] Whether it closed without an event that says what became of it.
+ * @property {boolean} [isUnlisted] Whether it closed only because the relay did not list it.
  */
 
 /** Returns a question's deadline in milliseconds, or `NaN`. One without a zone is local. @param {AepEvent} request */
@@ -74,13 +73,23 @@ const isDenial = ({ type, data }) => type === "attention.answered" && member(dat
 /** Returns whether an event says that an answer cannot be given through the relay. @param {AepEvent} event */
 const excludesRelay = ({ data }) => Array.isArray(data.respond_via) && !data.respond_via.includes("control");
 
+/** Returns whether an event leaves the question that it names to the terminal. @param {AepEvent} event */
+function movesToTerminal(event) {
+  if (event.type === "attention.timeout") return excludesRelay(event) || TERMINAL_AGENTS.includes(event.agent);
+  return event.type === "attention.resolved" && excludesRelay(event);
+}
+
+/** Returns whether a question is Claude Code's announcement of the prompt that follows a timeout. @param {Question} question @param {Question} earlier */
+const announces = ({ isInTerminal, isMoved, event, epoch, seq = 0 }, earlier) =>
+  !!earlier.isInferred && isInTerminal && !isMoved && !event?.subject && earlier.epoch === epoch && earlier.seq === seq - 1;
+
 /** @param {AepEvent} request @returns {Question} */
 function questionOf(request) {
   const { id, session = "", run, epoch, seq, ms } = request;
   const isInTerminal = excludesRelay(request);
   // A part of a string can keep the whole string in memory, and a copy does not.
   const gist = structuredClone(says(request));
-  return { id, session, run, epoch, seq, ms, deadline: deadlineOf(request), gist, isInTerminal, event: request };
+  return { id, ids: [id], session, run, epoch, seq, ms, deadline: deadlineOf(request), gist, isInTerminal, event: request };
 }
 
 /** The questions that the user has dismissed in this browser, oldest first. */
@@ -115,38 +124,91 @@ class Questions {
   /** The questions that wait for an answer, oldest first. @type {Question[]} */
   open = [];
 
+  /** The open questions, and those that are not shown yet. */
+  get unclosed() {
+    return [...this.byId.values()].filter(({ closed }) => !closed);
+  }
+
+  /** Returns the latest form of the question that has this id. @param {string | undefined} id */
+  find(id) {
+    return id === undefined ? undefined : [...this.byId.values()].findLast(({ ids }) => ids.includes(id));
+  }
+
   /** Applies an event. Returns whether its type can affect questions. @param {AepEvent} event */
   apply(event) {
     const closed = CLOSED_BY.get(event.type);
     if (closed) this.close(event, closed);
-    else if (event.type !== "attention.requested") return false;
-    else if (!this.byId.has(event.id)) this.add(questionOf(event));
-    if (this.byId.size > QUESTIONS) {
+    else if (event.type === "attention.requested") this.request(event);
+    else return false;
+    this.refresh();
+    return true;
+  }
+
+  /** Applies an item of the relay's list. Returns its question if that is new and open. @param {ListedQuestion} item */
+  applyListed({ request, updates, isInTerminal, isTruncated }) {
+    const before = this.find(request.id);
+    this.request(request);
+    const asked = this.byId.get(request.id);
+    const announcement = updates.find(({ type }) => type === "attention.requested");
+    const hasMoved = updates.length > 0 || (isInTerminal && !asked?.isInTerminal);
+    if (hasMoved && asked?.event && (!asked.closed || asked.isExpired)) {
+      // The token may not be allowed to read the event that moved the question.
+      const unread = { ...request, id: `${request.id} moved`, seq: announcement?.seq ? announcement.seq - 1 : request.seq };
+      this.handOver(asked, asked.event, updates.find((update) => update !== announcement) ?? unread);
+    }
+    if (announcement) this.request(announcement);
+    this.refresh();
+    const question = this.find(request.id);
+    if (!question || question === before || question.closed) return undefined;
+    if (!before || before.isUnlisted) question.isTruncated = isTruncated;
+    return question;
+  }
+
+  /** Closes a question that the relay no longer lists. @param {Question} question */
+  closeUnlisted(question) {
+    if (question.closed) return;
+    const expiry = question.event && expiryOf(question.event, 0);
+    Object.assign(question, { closed: expiry || CLOSED_BY.get("attention.resolved"), isExpired: !!expiry, isUnlisted: true });
+    this.refresh();
+  }
+
+  /** Shows a pending question. @param {Question} question */
+  reveal(question) {
+    question.pending = undefined;
+    this.refresh();
+  }
+
+  refresh() {
+    while (this.byId.size > QUESTIONS) {
       const all = [...this.byId];
       const [key, forgotten] = all.find(([, question]) => question.closed) ?? all[0];
       forgotten.closed ??= `More than ${QUESTIONS} questions are open. Answer this one with aep-relay send.`;
       this.byId.delete(key);
     }
-    this.refresh();
-    return true;
+    this.open = this.unclosed.filter(({ pending }) => !pending);
   }
 
-  refresh() {
-    this.open = [...this.byId.values()].filter(({ closed, isPending }) => !closed && !isPending);
+  /** Adds a request's question unless it is known. @param {AepEvent} event */
+  request(event) {
+    const known = this.find(event.id);
+    if (known && !known.isUnlisted) return;
+    // An agent may ask again after the relay has lost its question.
+    for (const id of known?.ids ?? []) this.byId.delete(id);
+    this.add(questionOf(event));
   }
 
   /** @param {Question} question */
   add(question) {
-    // Claude Code announces the prompt that follows a timeout. That is the same question, and an event will close it.
     const all = [...this.byId.values()];
     const last = all.findLast((other) => comparePositions(other, question) <= 0);
-    if (last?.isInferred && question.isInTerminal && !question.event?.subject && last.seq === (question.seq ?? 0) - 1) {
+    if (last && announces(question, last)) {
+      // That is the same question, and an event will close it.
       this.byId.delete(last.id);
-      question = Object.assign(last, { id: question.id, isInferred: false });
+      question = Object.assign(last, { id: question.id, ids: [...last.ids, question.id], isInferred: false });
     }
     if (dismissals.keys.includes(dismissals.keyOf(question))) question.closed = DISMISSED;
     this.byId.set(question.id, question);
-    // The page reads the questions that can be answered before the older ones.
+    // The relay lists the newest questions first.
     if (last !== all.at(-1)) this.byId = new Map([...this.byId].sort(([, a], [, b]) => comparePositions(a, b)));
   }
 
@@ -156,17 +218,20 @@ class Questions {
     for (const question of [...this.byId.values()]) {
       const request = question.event;
       if (type.startsWith("attention.")) {
+        if (!question.ids.some((id) => id === subject || id === cause)) continue;
         // The agent's word replaces an expiry, since an answer can arrive at the last moment.
-        if ((question.id !== subject && question.id !== cause) || (question.closed && !question.isExpired)) continue;
+        if (question.closed && !question.isExpired && !question.isUnlisted) continue;
+        if (movesToTerminal(event)) {
+          if (request && !question.isMoved) this.handOver(question, request, event);
+          continue;
+        }
         // Report the option that the agent applied: another user may have answered first.
         const applied = itemsOf(request?.data.options).find(({ id }) => id === member(data, "answer.option"));
         question.closed = applied ? `Answered: ${firstLine(applied.label).slice(0, 100)}.` : closed;
-        Object.assign(question, { event: undefined, isExpired: false, isDenied: isDenial(event) });
-        const isHandedOver = excludesRelay(event) || (type === "attention.timeout" && TERMINAL_AGENTS.includes(event.agent));
-        if (request && isHandedOver && type !== "attention.answered") this.handOver(question, request, event);
+        Object.assign(question, { event: undefined, isExpired: false, isUnlisted: false, isDenied: isDenial(event) });
       } else if (comparePositions(question, event) <= 0 && (type === "session.ended" || question.run === run)) {
         question.closed ??= closed;
-        question.event = undefined;
+        Object.assign(question, { event: undefined, isUnlisted: false });
       }
     }
   }
@@ -174,37 +239,17 @@ class Questions {
   /** Continues a question in the terminal. @param {Question} earlier @param {AepEvent} request @param {AepEvent} end */
   handOver(earlier, request, { id, epoch, seq, ms }) {
     const data = { ...request.data, respond_via: ["oob"], expires_at: undefined };
-    earlier.isContinued = true;
-    this.add({ ...questionOf({ ...request, id, epoch, seq, ms, data }), continues: earlier.id, isInferred: true });
-  }
-
-  /** Closes the inferred questions whose agent has moved on, as this event shows. @param {AepEvent} event */
-  moveOn(event) {
-    const { id, type, run, cause, data } = event;
-    if (!this.byId.size || !STEPS.test(type)) return;
-    const all = [...this.byId.values()];
-    // Subagents and parallel calls continue while one call waits.
-    let over = all.filter((question) => {
-      if (!question.isInferred || question.closed || comparePositions(question, event) >= 0) return false;
-      const call = question.event?.cause;
-      const isOtherCall = /^tool\.(?!requested)/.test(type) && !!cause && !!call && cause !== call;
-      return !isOtherCall && (!run || !question.run || run === question.run);
-    });
-    if (!over.length) return;
-    if (type.startsWith("tool.")) {
-      // Qwen Code asks before it reports a call, so its questions name none. A call then ends only one of them.
-      const unnamed = over.filter((question) => !question.event?.cause);
-      const command = asText(mainArgument(data.args ?? data.args_redacted));
-      const ofTool = unnamed.filter((question) => question.event?.subject === event.subject);
-      const quotes = (/** @type {string} */ text) => unnamed.find((question) => command && `${asText(question.event?.data.prompt)}\n`.includes(text));
-      const quoting = quotes(`— ${command}\n`) ?? quotes(`— ${command} (`) ?? quotes(`${command}`) ?? ofTool[0];
-      const isSpent = all.some(({ closingCall }) => closingCall && (closingCall === id || closingCall === cause));
-      const ended = isSpent ? undefined : (quoting ?? unnamed[0]);
-      if (ended) ended.closingCall = id;
-      over = over.filter((question) => question === ended || question.event?.cause);
-    }
-    for (const question of over) question.closed = CLOSED_BY.get("attention.resolved");
-    this.refresh();
+    const { isTruncated } = earlier;
+    const moved = { ...questionOf({ ...request, id, epoch, seq, ms, data }), ids: [earlier.id, id], isMoved: true, isInferred: true, isTruncated };
+    const announcement = [...this.byId.values()].find((other) => !other.closed && announces(other, moved));
+    const continued = { closed: "Waiting in the terminal.", event: undefined, isExpired: false, isUnlisted: false, isContinued: true };
+    Object.assign(earlier, continued);
+    this.add(moved);
+    if (!announcement) return;
+    // The announcement has overtaken the relay's list, and got a card of its own.
+    this.byId.delete(announcement.id);
+    this.add({ ...announcement });
+    Object.assign(announcement, continued);
   }
 
   /** Stops showing a question in this browser. The agent is not told. @param {Question} question */

@@ -6,8 +6,8 @@
 
 /** Maximum sessions in memory. The least recently active are forgotten, and those that wait for an answer last. */
 const SESSIONS = 10_000;
-/** Sessions added to the list by each press of "Show more". */
-const SESSION_ROWS = 500;
+/** Sessions in the list at first, and those added by each press of "Show more". */
+const SESSION_ROWS = 200;
 
 /** Milliseconds without an event after which a session's agent is presumed to have stopped. */
 const SILENT_MS = 12 * 3_600_000;
@@ -27,6 +27,9 @@ function machineOf(source) {
 
 /** What the page knows about a session. Apart from questions, its events may be applied in any order. */
 class Session {
+  static created = 0;
+  /** Keeps sessions with equal times in a fixed order. */
+  number = Session.created++;
   questions = new Questions();
   agent = "";
   /** The host in the `source` of its events, unless that is `localhost`. */
@@ -37,6 +40,8 @@ class Session {
   prompt;
   work = new Activity();
   epoch = 0;
+  /** The highest position among the events that the page has seen. @type {Position | undefined} */
+  position;
   firstMs = Infinity;
   lastMs = -Infinity;
   /** The time of its latest event that matches the filter and the end time, if there is one. @type {number | undefined} */
@@ -60,13 +65,13 @@ class Session {
     if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
     this.firstMs = Math.min(this.firstMs, ms);
     this.epoch = Math.max(this.epoch, epoch);
+    if (!this.position || comparePositions(this.position, event) < 0) this.position = { epoch, seq };
     if (type === "session.started") {
       this.label = text(data.label) || this.label;
       this.directory = text(data.cwd) || this.directory;
     }
     if (type === "run.started" && text(data.prompt) && (!this.prompt || comparePositions(event, this.prompt) < 0))
       this.prompt = { epoch, seq, text: text(data.prompt).replace(/\s+/g, " ") };
-    this.questions.moveOn(event);
     this.work.apply(event);
   }
 
@@ -206,7 +211,7 @@ class SessionList {
         // Active sessions are ordered by their start, so that they do not swap places with every event.
         return rank < 0 ? { session, rank: LIST_ORDER.length, ms: session.lastMs } : { session, rank, ms: session.firstMs };
       });
-    listed.sort((a, b) => a.rank - b.rank || b.ms - a.ms);
+    listed.sort((a, b) => a.rank - b.rank || b.ms - a.ms || a.session.number - b.session.number);
     const shown = listed.slice(0, this.rows).map(({ session }) => session);
     arrange($("sessions"), shown.map((session) => session.render()));
     $("sessions").dataset.empty = isNarrowed() || this.byName.size ? "No session matches." : "Sessions appear here when an agent connects.";

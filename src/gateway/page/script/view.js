@@ -33,7 +33,7 @@ class SessionView {
   follower;
   needsFollower = false;
 
-  /** @param {Roster} roster @param {string} name @param {() => void} onLoad Called after each page. */
+  /** @param {Roster} roster @param {string} name @param {(events: AepEvent[]) => void} onLoad Called after each page. */
   constructor(roster, name, onLoad) {
     this.client = roster.client;
     this.name = name;
@@ -72,10 +72,11 @@ class SessionView {
         const limit = isAll ? BULK_EVENTS : PAGE_EVENTS;
         const page = await this.client.history(this.name, { limit, before: this.before, until: state.until, signal });
         if (this.needsFollower && !this.follower && !state.until) this.follow(page.cursor);
-        this.store.prepend(eventsOf(page));
+        const events = eventsOf(page);
+        this.store.prepend(events);
         [this.before, this.isEvicted, this.error] = [page.next, page.evicted, ""];
         if (page.damaged) this.isDamaged = true;
-        this.onLoad();
+        this.onLoad(events);
       } while (isAll && this.canLoad);
     } catch (error) {
       if (signal.aborted) return;

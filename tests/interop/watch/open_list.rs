@@ -1,0 +1,202 @@
+//! The watch page agrees with `GET /questions` through gaps, restarts, overflows and events that arrive out of order.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::{permission, question, wait_for_count};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::proxy::Proxy;
+use crate::support::*;
+
+const PROMPTS: &str = "[...document.querySelectorAll('#questions pre')].map((one) => one.textContent).sort()";
+
+/// Returns a question whose id and prompt are `id`.
+fn ask(session: &str, seq: u64, id: &str) -> EventBuilder {
+    question(session, seq).id(id).data(&permission(id).to_string())
+}
+
+/// Returns an event that names a question, and whose time is now.
+fn outcome(session: &str, seq: u64, kind: &str, id: &str) -> EventBuilder {
+    question(session, seq).kind(kind).text("subject", id)
+}
+
+/// Waits until the page is live, and has exactly the cards with these prompts.
+#[track_caller]
+fn expect_cards(page: &mut Page, prompts: &[&str]) {
+    let is_settled = "document.querySelector('#link').textContent === 'live' && document.querySelector('#sessions').ariaBusy === 'false'";
+    let expected = Value::from(json!(prompts).to_string());
+    page.wait(&format!("the cards {prompts:?}"), &format!("{is_settled} && JSON.stringify({PROMPTS}) === {expected}"));
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn after_a_gap_the_page_closes_and_adds_the_questions_whose_events_were_evicted() {
+    let program = Chromium::find();
+    let mut browser = None;
+    for link in ["", "filter=type%3Derror.*"] {
+        let relay = Relay::start(|options| _ = options.env("AEP_BUFFER", 2));
+        relay.publish(&["answered", "moved", "stays"].map(|name| ask(name, 0, name).build()));
+        let wire = Proxy::to(relay.address());
+        let page = browser.get_or_insert_with(|| Page::open(&program, &relay, "about:blank"));
+        page.visit(&format!("http://{}/#{link}", wire.address));
+        expect_cards(page, &["answered", "moved", "stays"]);
+        wire.down_during(|| {
+            relay.publish(&[
+                outcome("answered", 1, "attention.answered", "answered").build(),
+                outcome("moved", 1, "attention.timeout", "moved").agent("codex").build(),
+                ask("new", 1, "new").build(),
+            ]);
+            for name in ["answered", "moved", "new"] {
+                relay.publish(&[2, 3].map(|seq| event(name, seq).kind("progress.status").build()));
+            }
+        });
+        expect_cards(page, &["moved", "new", "stays"]);
+        page.wait_for("#questions .terminal", "moved");
+        page.wait_for("#answered", "no longer waits");
+        // With a filter, the page does not receive this event.
+        relay.publish(&[event("moved", 4).kind("tool.completed").build()]);
+        expect_cards(page, &["new", "stays"]);
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn after_a_restart_the_page_shows_the_questions_that_the_relay_has_kept() {
+    let program = Chromium::find();
+    let mut browser = None;
+    // Each case has the setting, and whether the relay finds its data again.
+    for (history, is_kept) in [("off", false), ("on", true), ("on", false)] {
+        let directories = [scratch_directory("page-restart"), scratch_directory("page-restart-empty")];
+        let start = |port: u16, directory: usize| {
+            Relay::start(|options| {
+                options.env("AEP_PORT", port).env("AEP_HISTORY", history);
+                options.env("AEP_DATA_DIR", directories[directory].display());
+            })
+        };
+        let mut relay = start(0, 0);
+        let first = ask("s", 0, "first").build();
+        relay.publish(&[&first]);
+        let page = browser.get_or_insert_with(|| Page::open(&program, &relay, "about:blank"));
+        page.visit(&format!("http://{}/", relay.address()));
+        expect_cards(page, &["first"]);
+        relay.kill();
+        let relay = start(relay.address().port(), usize::from(!is_kept));
+        relay.publish(&[ask("t", 0, "second").build()]);
+        expect_cards(page, if is_kept { &["first", "second"] } else { &["second"] });
+        // The agent repeats its request.
+        relay.publish(&[first, ask("u", 0, "third").build()]);
+        expect_cards(page, &["first", "second", "third"]);
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_page_is_not_live_until_it_has_the_list_and_an_answer_may_overtake_that() {
+    let relay = Relay::plain();
+    relay.publish(&["answered", "stays"].map(|name| ask(name, 0, name).build()));
+    let mut page = Page::open(&Chromium::find(), &relay, "about:blank");
+    // The first request fails, and the response to the second is held back.
+    let source = "const direct = fetch;
+        const held = new Promise((resolve) => (window.release = resolve));
+        window.lists = 0;
+        window.fetch = async (url, options) => {
+            if (!String(url).includes('/questions')) return direct(url, options);
+            const body = await (await direct(url, options)).text();
+            return ++lists === 1 ? new Response('', { status: 503 }) : held.then(() => new Response(body));
+        };";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.visit(&format!("http://{}/", relay.address()));
+    page.wait("the second request", "lists === 2");
+    relay.publish(&[outcome("answered", 1, "attention.answered", "answered").build()]);
+    page.wait_for("#log .type", "attention.answered");
+    page.wait_for("#link", "loading");
+    page.evaluate("release()");
+    expect_cards(&mut page, &["stays"]);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn live_events_open_and_close_the_same_questions_as_on_the_relay() {
+    let relay = Relay::plain();
+    let repeated = ask("repeated", 0, "repeated").build();
+    let expired = json!({"prompt": "expired", "expires_at": "2020-01-01T00:00:00Z"});
+    relay.publish(&[
+        repeated.clone(),
+        outcome("repeated", 1, "attention.answered", "repeated").build(),
+        event("late", 5).kind("run.finished").build(),
+        ask("expired", 0, "expired").data(&expired.to_string()).build(),
+        ask("moved", 0, "moved").build(),
+        outcome("moved", 1, "attention.timeout", "moved").agent("codex").build(),
+    ]);
+    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    expect_cards(&mut page, &["moved"]);
+    relay.publish(&[
+        repeated,
+        ask("late", 3, "after its run").build(),
+        ask("late", 4, "of another run").text("run", "other").build(),
+        outcome("expired", 1, "attention.timeout", "expired").agent("claude-code").build(),
+        outcome("moved", 2, "attention.resolved", "moved").build(),
+    ]);
+    for _ in ["live", "from the list"] {
+        expect_cards(&mut page, &["expired", "of another run"]);
+        page.wait_for("#questions .terminal", "expired");
+        assert_eq!(page.evaluate("document.querySelector('#answered').textContent.includes('its run')"), false);
+        page.reload();
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_token_that_reads_only_requests_sees_that_a_question_waits_in_the_terminal() {
+    let directory = scratch_directory("page-requests-only");
+    let config = directory.join("relay.toml");
+    let token_file = directory.join("phone.token");
+    fs::write(&token_file, "phone-token-0123456789").unwrap();
+    let grants = "read = [{ filter = { type = 'attention.requested' } }]";
+    fs::write(&config, format!("[[auth.token]]\nname = 'phone'\nfile = '{}'\n{grants}", token_file.display())).unwrap();
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display()));
+    for name in ["announced", "moved"] {
+        relay
+            .publish(&[ask(name, 0, name).build(), outcome(name, 1, "attention.timeout", name).agent("codex").build()]);
+    }
+    relay.publish(&[
+        question("announced", 2).data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
+        ask("answered", 0, "answered").build(),
+        outcome("answered", 1, "attention.answered", "answered").build(),
+    ]);
+    let link = format!("http://{}/#token=phone-token-0123456789&session=answered&question=answered", relay.address());
+    let mut page = Page::open(&Chromium::find(), &relay, &link);
+    expect_cards(&mut page, &["announced", "moved"]);
+    wait_for_count(&mut page, "#questions .terminal", 2);
+    page.wait_for("#missing", "The linked question has closed.");
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn the_page_loads_a_truncated_request_and_warns_of_an_overflow() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_BUFFER_BYTES", "4MiB").env("AEP_MAX_BODY", "128KiB").env("AEP_BUFFER", 2);
+    });
+    let large = |name: &str| {
+        let data = permission(&format!("{} end of {name}", "x".repeat(50_000)));
+        ask(name, 0, name).data(&data.to_string()).build()
+    };
+    relay.publish(&[large("kept"), large("evicted")]);
+    relay.publish(&[1, 2].map(|seq| event("evicted", seq).kind("progress.status").build()));
+    let items = relay.get("/questions").json()["questions"].take();
+    assert_eq!([&items[0]["truncated"], &items[1]["truncated"]], [true, true]);
+    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#link", "live");
+    page.wait_for("#questions", "end of kept");
+    page.wait_for("#questions .status", "no longer has the text");
+    wait_for_count(&mut page, ".choices button", 2);
+
+    relay.publish(&Vec::from_iter((0..201).map(|seq| ask("many", seq, &format!("q{seq}")).build())));
+    page.reload();
+    page.wait_for("#missing", "Open questions may be missing");
+    page.wait_for("#link", "incomplete");
+    page.wait_for("#questions", "q200");
+    page.inspect("watch-incomplete");
+}
