@@ -66,6 +66,10 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         #[cfg(feature = "client")]
         Subcommand::Notify(ref command) => client::notify::run(command, config),
         #[cfg(feature = "client")]
+        Subcommand::Questions(ref command) => {
+            client::questions::run(command, config, &mut terminal::TerminalOutput::new(&mut io::stdout()))
+        }
+        #[cfg(feature = "client")]
         Subcommand::ReloadThrough(ref socket) => operator::reload_through(socket, &mut io::stdout()).map(|()| 0),
         #[cfg(feature = "client")]
         Subcommand::Kubernetes(ref command) => generate::kubernetes(command, &mut io::stdout()).map(|()| 0),

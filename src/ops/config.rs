@@ -53,6 +53,8 @@ pub use command::jwt::JwtCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
 #[cfg(feature = "client")]
+pub(crate) use command::questions::QuestionsCommand;
+#[cfg(feature = "client")]
 pub(crate) use command::setup::SetupCommand;
 pub use database::DatabaseUrl;
 pub use dead_letters::DeadLetterCommand;

@@ -3,6 +3,7 @@
 
 mod positions;
 mod publish;
+mod questions;
 mod tail;
 
 use std::collections::BTreeMap;
@@ -473,7 +474,7 @@ fn every_command_has_help_and_wrong_arguments_are_one_line() {
     let address = free_address();
     let output = client(address, None, &["--help"]).output().unwrap();
     let help = printed(&output, 0);
-    for command in ["tail", "pub", "send", "roster", "check"] {
+    for command in ["tail", "pub", "send", "questions", "roster", "check"] {
         assert!(help.lines().any(|line| line.trim_start().starts_with(&format!("{command} "))), "{command}\n{help}");
         let told = printed(&client(address, None, &[command, "--help"]).output().unwrap(), 0);
         assert!(told.contains("AEP_URL") && told.contains("AEP_TOKEN") && !told.contains("--cores"), "{told}");

@@ -1,5 +1,5 @@
-//! The client commands (`tail`, `pub`, `send`, `roster`, `check`, `erase`, `hook`, `notify`, `setup` and `doctor`) and
-//! the simulated agents of `demo`.
+//! The client commands (`tail`, `pub`, `send`, `questions`, `roster`, `check`, `erase`, `hook`, `notify`, `setup` and
+//! `doctor`) and the simulated agents of `demo`.
 //!
 //! They use only the wire protocol in `docs/reference/protocol-activity.md`, so they work with any AEP relay. `link.rs`
 //! and `socket.rs` connect over HTTP and WebSocket. `stream.rs`, `feed/` and `attributes.rs` parse what arrives, and
@@ -21,6 +21,8 @@ pub(super) mod interrupt;
 pub(super) mod link;
 pub(super) mod notify;
 mod publish;
+mod question_pages;
+pub(super) mod questions;
 mod roster;
 mod send;
 pub(super) mod setup;

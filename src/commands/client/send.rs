@@ -79,7 +79,7 @@ fn payload(Steering { kind, attributes, data, .. }: &Steering) -> Result<Option<
             if !has("subject") && !has("cause") {
                 return Err(
                     "the respond command needs the id of the agent's question; pass --subject with the id that \
-                     `tail` shows"
+                     `questions` shows"
                         .to_owned(),
                 );
             }

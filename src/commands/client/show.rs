@@ -48,6 +48,8 @@ const SUMMARY_PARTS_MAX: usize = 4;
 const CHARS_MAX: usize = 300;
 
 const QUESTION: &str = "attention.requested";
+/// The indentation of the lines below a question, which is the width of the time.
+const QUESTION_INDENT: usize = 9;
 
 /// How events are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,15 +67,7 @@ impl OutputFormat {
     }
 
     pub(super) fn event(self, out: &mut dyn Write, text: &str, attrs: &EventAttributes<'_>) -> io::Result<()> {
-        let Self::Readable { is_colored } = self else {
-            if !has_line_break(text.as_bytes()) {
-                return out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n"));
-            }
-            let mut line = Vec::with_capacity(text.len());
-            compact(text.as_bytes(), &mut line);
-            line.push(b'\n');
-            return out.write_all(&line);
-        };
+        let Self::Readable { is_colored } = self else { return json_line(out, text) };
         let severity = SEVERITIES.iter().find(|(name, ..)| *name == attrs.severity).unwrap_or(&SEVERITIES[1]);
         let (_, sign, color) = severity;
         let paint = |color: &str, text: &str| {
@@ -83,14 +77,28 @@ impl OutputFormat {
         let what = paint(color, &format!("{sign} {kind:<22}"));
         let line = format!("{} {agent:<10} {what} {}", paint("2", &clock(attrs)), summary(attrs));
         writeln!(out, "{}  {}", line.trim_end(), paint("2", &session))?;
-        if attrs.kind == QUESTION { question(out, attrs) } else { Ok(()) }
+        if attrs.kind != QUESTION {
+            return Ok(());
+        }
+        writeln!(out, "{:QUESTION_INDENT$}question id: {}", "", printable(&attrs.id))?;
+        question_details(out, attrs, QUESTION_INDENT)
     }
 }
 
-/// Prints what is needed to answer a question with `send`: its id, and its options or form fields.
-fn question(out: &mut dyn Write, attrs: &EventAttributes<'_>) -> io::Result<()> {
-    let mut line = |text: String| writeln!(out, "{:9}{}", "", printable(&text));
-    line(format!("question id: {}", attrs.id))?;
+/// Prints a JSON value on one line.
+pub(super) fn json_line(out: &mut dyn Write, text: &str) -> io::Result<()> {
+    if !has_line_break(text.as_bytes()) {
+        return out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n"));
+    }
+    let mut line = Vec::with_capacity(text.len());
+    compact(text.as_bytes(), &mut line);
+    line.push(b'\n');
+    out.write_all(&line)
+}
+
+/// Prints what is needed to answer a question with `send`: its context, and its options or form fields.
+pub(super) fn question_details(out: &mut dyn Write, attrs: &EventAttributes<'_>, indent: usize) -> io::Result<()> {
+    let mut line = |text: String| writeln!(out, "{:indent$}{}", "", printable(&text));
     let Some(data) = attrs.data else { return Ok(()) };
     if let Some(context) = data.present("context") {
         line(format!("context: {}", context.text))?;

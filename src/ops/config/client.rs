@@ -79,6 +79,18 @@ pub struct TailWish {
     pub raw: bool,
 }
 
+impl TailWish {
+    /// Returns the arguments that select events, for a command that shares only those with `tail`.
+    pub(crate) const fn selecting(
+        having: Vec<(&'static str, Vec<String>)>,
+        filter: Option<String>,
+        capture: Option<String>,
+    ) -> Self {
+        let from = TailFrom::Latest;
+        Self { having, severity: None, filter, from, capture, ws: false, count: None, positions: None, raw: false }
+    }
+}
+
 /// Where `tail` starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TailFrom {
@@ -247,22 +259,24 @@ fn from(text: &str) -> Result<TailFrom, &'static str> {
     }
 }
 
+fn base_command(name: &'static str, about: &'static str) -> Command {
+    let color = flag("no-color", "Disable colours").env("NO_COLOR").hide_env(true);
+    Command::new(name).about(about).args([json_flag(), color.value_parser(FalseyValueParser::new())])
+}
+
+/// Defines a command with the flags and the help that client commands share.
+pub(super) fn client_command(name: &'static str, about: &'static str, examples: &str) -> Command {
+    base_command(name, about).arg(url_argument().long("url")).after_help(format!("{examples}\n\n{AFTER_HELP}"))
+}
+
 pub(super) fn commands() -> [Command; 5] {
-    let url = url_argument();
-    let base = |name: &'static str, about: &'static str| {
-        let color = flag("no-color", "Disable colours").env("NO_COLOR").hide_env(true);
-        Command::new(name).about(about).args([json_flag(), color.value_parser(FalseyValueParser::new())])
-    };
-    let command = |name, about, examples: &str| {
-        base(name, about).arg(url.clone().long("url")).after_help(format!("{examples}\n\n{AFTER_HELP}"))
-    };
     [
-        tail(command("tail", "Print events as they arrive", TAIL_EXAMPLES)),
-        publish(command("pub", "Publish events from a file, standard input or flags", PUB_EXAMPLES)),
-        send(command("send", "Send a control command to the agent of a session", SEND_EXAMPLES)),
-        command("roster", "List connected agents and the commands they accept", "Example:\n  aep-relay roster"),
-        base("check", "Test a relay end to end, for use in monitoring").after_help(CHECK_HELP).args([
-            url.clone(),
+        tail(client_command("tail", "Print events as they arrive", TAIL_EXAMPLES)),
+        publish(client_command("pub", "Publish events from a file, standard input or flags", PUB_EXAMPLES)),
+        send(client_command("send", "Send a control command to the agent of a session", SEND_EXAMPLES)),
+        client_command("roster", "List connected agents and the commands they accept", "Example:\n  aep-relay roster"),
+        base_command("check", "Test a relay end to end, for use in monitoring").after_help(CHECK_HELP).args([
+            url_argument(),
             valued("url-flag", "URL", "URL of the relay, as an alternative to the URL argument")
                 .long("url")
                 .value_parser(RelayUrl::parse),
@@ -312,23 +326,29 @@ fn attribute(name: &'static str, value: &'static str, help: &'static str) -> Arg
     valued(name, value, help).value_parser(NonEmptyStringValueParser::new())
 }
 
-fn tail(command: Command) -> Command {
+/// Defines the flags that filter events and set their capture ceiling.
+pub(super) fn selection_arguments() -> [Arg; 6] {
     let several = |arg: Arg| arg.action(ArgAction::Append);
-    let start = "Where to start: latest (only new events, the default), all (every retained event), or SESSION:EPOCH:SEQ \
-         (after that event, such as s1:0:7; repeatable)";
-    command.args([
+    [
         several(valued("session", "SESSION", "Show only this session (repeatable)")),
         several(valued("type", "TYPE", "Show only this event type, such as run.failed or 'tool.*' (repeatable)")),
         several(valued("agent", "AGENT", "Show only this agent (repeatable)")),
         valued("severity", "LEVEL", "Show only this severity and higher").value_parser(SEVERITIES),
         valued("filter", "JSON", r#"Filter on other attributes, such as '{"run":"r1"}'"#),
-        several(valued("from", "FROM", start)).value_parser(from),
         valued(
             "capture",
             "LEVEL",
             "How much event content to receive. The relay removes content above this capture level",
         )
         .value_parser(CAPTURE_LEVELS),
+    ]
+}
+
+fn tail(command: Command) -> Command {
+    let start = "Where to start: latest (only new events, the default), all (every retained event), or SESSION:EPOCH:SEQ \
+         (after that event, such as s1:0:7; repeatable)";
+    command.args(selection_arguments()).args([
+        valued("from", "FROM", start).action(ArgAction::Append).value_parser(from),
         valued("last", "COUNT", "Start with the latest COUNT matching events")
             .value_parser(value_parser!(u64).range(1..))
             .conflicts_with_all(["from", "positions", "raw"]),
@@ -395,7 +415,7 @@ fn send(command: Command) -> Command {
             "subject",
             "ID",
             "The command's subject attribute. When answering an agent's question, pass the question id that \
-             `tail` shows",
+             `questions` shows",
         ),
         valued(
             "option",

@@ -9,6 +9,8 @@ pub(super) mod hook;
 pub(super) mod jwt;
 #[cfg(feature = "client")]
 pub(super) mod notify;
+#[cfg(feature = "client")]
+pub(super) mod questions;
 pub(super) mod scope;
 #[cfg(feature = "client")]
 pub(super) mod setup;

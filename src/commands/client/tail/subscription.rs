@@ -29,7 +29,7 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Returns the filter and the ceiling as a query string.
-    pub(super) fn query(&self) -> String {
+    pub(in crate::commands::client) fn query(&self) -> String {
         let capture = self.capture.map(|level| format!("&capture={level}")).unwrap_or_default();
         format!("filter={}{capture}", percent_encode(&self.filter))
     }

@@ -13,6 +13,8 @@ use super::erase::{self, EraseCommand};
 use super::hook::{self, HookCommand};
 #[cfg(feature = "client")]
 use super::notify::{self, NotifyCommand};
+#[cfg(feature = "client")]
+use super::questions::{self, QuestionsCommand};
 use super::scope::SettingScope;
 #[cfg(feature = "client")]
 use super::setup::{self, SetupCommand};
@@ -37,6 +39,8 @@ pub(crate) enum Subcommand {
     #[cfg(feature = "client")]
     Notify(NotifyCommand),
     #[cfg(feature = "client")]
+    Questions(QuestionsCommand),
+    #[cfg(feature = "client")]
     Kubernetes(KubernetesCommand),
     /// `reload --socket`.
     #[cfg(feature = "client")]
@@ -55,6 +59,7 @@ impl Subcommand {
             Self::Hook(command) => Some(&mut command.url),
             Self::Erase(command) => Some(&mut command.url),
             Self::Notify(command) => Some(&mut command.url),
+            Self::Questions(command) => Some(&mut command.url),
             Self::Setup(_)
             | Self::Doctor
             | Self::Kubernetes(_)
@@ -99,6 +104,8 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
         (hook::command(), SettingScope::Client),
         #[cfg(feature = "client")]
         (notify::command(), SettingScope::Client),
+        #[cfg(feature = "client")]
+        (questions::command(), SettingScope::Client),
         #[cfg(feature = "client")]
         (erase::command(), SettingScope::Client),
         (copy_sessions(), SettingScope::CopySessions),
@@ -151,6 +158,10 @@ impl CommandArguments {
             Some(("erase", given)) => Self { command: EraseCommand::read(given).map(Subcommand::Erase), ..none },
             #[cfg(feature = "client")]
             Some(("notify", given)) => Self { command: NotifyCommand::read(given).map(Subcommand::Notify), ..none },
+            #[cfg(feature = "client")]
+            Some(("questions", given)) => {
+                Self { command: QuestionsCommand::read(given).map(Subcommand::Questions), ..none }
+            }
             #[cfg(feature = "client")]
             Some(("tail", given)) => {
                 Self { last: given.get_one("last").copied(), no_follow: given.get_flag("no-follow"), ..none }

@@ -1,0 +1,90 @@
+//! Reads the pages of `/questions` (`docs/reference/protocol-activity.md` §12).
+
+use super::error::LinkError;
+use super::tail::subscription::TailSubscription;
+use crate::commands::http::percent_encode;
+use crate::wire::json::{Kind, Value, value_at};
+
+/// Maximum questions per page.
+const PAGE_ITEMS_MAX: usize = 1000;
+
+/// Explains a list that [`QuestionPage::read`] did not find.
+pub(super) const NO_ROUTE: &str = "the relay does not list open questions; it must be an aep-relay after version \
+                                   0.4.0, and a proxy in front of it must forward /questions";
+
+/// One item of the list.
+pub(super) struct ListedQuestion {
+    /// The whole item, as JSON.
+    pub(super) json: String,
+    pub(super) request: String,
+    /// The events that moved the question to the terminal.
+    pub(super) updates: Vec<String>,
+    /// Why the question cannot be answered through the relay, or `None` if it can.
+    pub(super) reason: Option<String>,
+    /// Whether the request lacks its payload, which was too large for the list.
+    pub(super) is_truncated: bool,
+}
+
+pub(super) struct QuestionPage {
+    /// The newest first.
+    pub(super) questions: Vec<ListedQuestion>,
+    pub(super) next: Option<String>,
+    pub(super) cursor: String,
+    /// Whether the relay may have dropped an open question.
+    pub(super) is_incomplete: bool,
+}
+
+impl QuestionPage {
+    /// Requests the first page, or the one at `before`. Returns `None` if the relay or its proxy lacks the route.
+    pub(super) fn read(subscription: &TailSubscription<'_>, before: Option<&str>) -> Result<Option<Self>, LinkError> {
+        let before = before.map(|before| format!("&before={}", percent_encode(before))).unwrap_or_default();
+        match subscription.link.get(&format!("/questions?{}&limit={PAGE_ITEMS_MAX}{before}", subscription.query())) {
+            Ok(text) => Ok(Self::parse(&text)),
+            // Only the relay's own refusals have a code.
+            Err(LinkError::Refused(refusal))
+                if refusal.status == 404 || (refusal.code.is_empty() && matches!(refusal.status, 300..400 | 403)) =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Parses a page. The events keep their text, which a round trip through typed values would change.
+    fn parse(text: &str) -> Option<Self> {
+        let page = value_at(text.trim_start(), 0)?;
+        let items = page.member("questions").filter(|list| list.kind == Kind::Array)?;
+        Some(Self {
+            questions: items.elements().map(ListedQuestion::parse).collect::<Option<_>>()?,
+            next: string(page, "next"),
+            cursor: string(page, "cursor")?,
+            is_incomplete: is_true(page, "incomplete"),
+        })
+    }
+}
+
+impl ListedQuestion {
+    /// Returns the request and its updates.
+    pub(super) fn events(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.request).chain(&self.updates).map(String::as_str)
+    }
+
+    fn parse(item: Value<'_>) -> Option<Self> {
+        let updates = item.member("updates").into_iter().flat_map(|list| list.elements());
+        Some(Self {
+            json: item.text.to_owned(),
+            request: item.member("event")?.text.to_owned(),
+            updates: updates.map(|event| event.text.to_owned()).collect(),
+            reason: (!is_true(item, "answerable")).then(|| string(item, "reason").unwrap_or_default()),
+            is_truncated: is_true(item, "truncated"),
+        })
+    }
+}
+
+fn string(object: Value<'_>, name: &str) -> Option<String> {
+    Some(object.member(name)?.string()?.into_owned())
+}
+
+fn is_true(object: Value<'_>, name: &str) -> bool {
+    object.member(name).is_some_and(|value| value.kind == Kind::True)
+}

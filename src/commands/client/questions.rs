@@ -1,0 +1,101 @@
+//! `aep-relay questions`: lists the open questions, the newest first.
+
+use std::error::Error;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use super::attributes::EventAttributes;
+use super::link::RelayLink;
+use super::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
+use super::show::{self, OutputFormat, format_duration};
+use super::tail::subscription::TailSubscription;
+use super::{interrupt, notice};
+use crate::commands::table::TextTable;
+use crate::ops::clock::now_ms;
+use crate::ops::config::{Config, QuestionsCommand};
+use crate::wire::timestamp;
+
+const HEAD: [&str; 5] = ["SESSION", "ID", "AGENT", "AGE", "ANSWERABLE"];
+/// The indentation of the lines below a question's row.
+const INDENT: usize = 2;
+
+pub(in crate::commands) fn run(
+    command: &QuestionsCommand,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<u8, Box<dyn Error>> {
+    interrupt::install()?;
+    let link = RelayLink::configured_or_set_up(&command.url, config);
+    let subscription = TailSubscription::new(&link, &command.selection)?;
+    let format = OutputFormat::to_stdout(command.json, true);
+    let mut table = TextTable::new(HEAD);
+    let mut before = None;
+    let mut is_incomplete = false;
+    loop {
+        let page = QuestionPage::read(&subscription, before.as_deref())?.ok_or(NO_ROUTE)?;
+        if format == OutputFormat::Json {
+            page.questions.iter().try_for_each(|question| show::json_line(out, &question.json))?;
+        } else {
+            write_rows(out, &mut table, &page.questions)?;
+        }
+        out.flush()?;
+        is_incomplete |= page.is_incomplete;
+        before = page.next;
+        if before.is_none() {
+            break;
+        }
+    }
+    if is_incomplete {
+        notice("the list may be incomplete, because the relay had more open questions than it can keep");
+    }
+    Ok(0)
+}
+
+/// Prints each question's row, with its prompt and its possible answers below it.
+fn write_rows(
+    out: &mut dyn Write,
+    table: &mut TextTable<{ HEAD.len() }>,
+    questions: &[ListedQuestion],
+) -> io::Result<()> {
+    let text = table.page(questions.iter().map(cells));
+    let lines: Vec<&str> = text.lines().collect();
+    let (headings, rows) = lines.split_at(lines.len() - questions.len());
+    headings.iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    for (row, question) in rows.iter().zip(questions) {
+        let attrs = EventAttributes::read(&question.request);
+        let summary = if question.is_truncated {
+            "(too large to list; read it with `aep-relay tail --session SESSION --no-follow`)".to_owned()
+        } else {
+            show::summary(&attrs)
+        };
+        writeln!(out, "{row}")?;
+        if !summary.is_empty() {
+            writeln!(out, "{:INDENT$}{summary}", "")?;
+        }
+        show::question_details(out, &attrs, INDENT)?;
+    }
+    Ok(())
+}
+
+fn cells(question: &ListedQuestion) -> [String; HEAD.len()] {
+    let attrs = EventAttributes::read(&question.request);
+    let asked_ms = timestamp::zoned_unix_ms(&attrs.time).and_then(|time| u64::try_from(time).ok());
+    let age = asked_ms.map(|time| Duration::from_millis(now_ms().saturating_sub(time)));
+    let age = age.map_or_else(|| "-".to_owned(), |age| format_duration(age.as_secs_f64() * 1000.0));
+    let answerable = match question.reason.as_deref() {
+        None => "yes".to_owned(),
+        Some(reason) => format!("no: {}", explanation(reason)),
+    };
+    [attrs.session.into_owned(), attrs.id.into_owned(), attrs.agent.into_owned(), age, answerable]
+}
+
+fn explanation(reason: &str) -> &str {
+    match reason {
+        "terminal" => "it waits in the agent's terminal",
+        "unauthorized" => "answers need a token that may send commands",
+        "no-route" => "the agent is not connected",
+        "ambiguous" => "several agents claim the session",
+        "unsupported" => "the agent does not accept answers",
+        other => other,
+    }
+}

@@ -1,0 +1,37 @@
+//! The arguments of `aep-relay questions`.
+
+use clap::{ArgMatches, Command};
+
+use crate::ops::config::client::{TailWish, client_command, selection_arguments};
+use crate::ops::relay_url::RelayUrl;
+
+#[derive(Debug, Clone)]
+pub(crate) struct QuestionsCommand {
+    pub(crate) url: RelayUrl,
+    /// Print JSON lines, even on a terminal.
+    pub(crate) json: bool,
+    /// The filter and the capture ceiling.
+    pub(crate) selection: TailWish,
+}
+
+impl QuestionsCommand {
+    pub(super) fn read(given: &ArgMatches) -> Option<Self> {
+        let values = |name: &'static str| Some((name, given.get_many(name)?.cloned().collect()));
+        let having = ["session", "agent"].into_iter().filter_map(values).collect();
+        let selection = TailWish {
+            severity: given.get_one("severity").cloned(),
+            ..TailWish::selecting(having, given.get_one("filter").cloned(), given.get_one("capture").cloned())
+        };
+        Some(Self { url: given.get_one("url").cloned()?, json: given.get_flag("json"), selection })
+    }
+}
+
+pub(super) fn command() -> Command {
+    let examples = "Examples:
+  aep-relay questions
+  aep-relay questions --agent claude-code --json
+
+To answer one: aep-relay send SESSION respond --subject ID --option OPTION";
+    let arguments = selection_arguments().into_iter().filter(|argument| argument.get_id() != "type");
+    client_command("questions", "List the questions that wait for an answer", examples).args(arguments)
+}
