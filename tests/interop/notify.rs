@@ -1,5 +1,7 @@
 //! `aep-relay notify` with the real ntfy server, the `standardwebhooks` verifier and a mock of Slack.
 
+mod open_questions;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -186,7 +188,7 @@ fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     require::program("ntfy");
     let (relay, ntfy_address) = (start_relay(), free_address());
     let started = agent_says("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
-    relay.publish(&[started, question("earlier", 0), failure("earlier", 1)]);
+    relay.publish(&[started, question("earlier", 0), answered("earlier", 1), failure("earlier", 2)]);
     let file = scratch("state");
     let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
     let arguments = ["--format=ntfy", "--link=https://relay.example/aep/", "--after=0", &state];

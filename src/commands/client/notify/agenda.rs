@@ -3,21 +3,22 @@
 //! A question opens and closes as on the watch page (`src/gateway/page/script/questions.js`). A reported question stays
 //! listed while it is open, so that its move to the terminal is not reported as a new question.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::alert::{Alert, AlertKind, attribute, event_key, excludes_relay, parse_zoned_time_ms, session_name};
 use crate::base::time::whole_ms;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::notice;
+use crate::commands::client::question_pages::{ListedQuestion, QuestionPage};
 use crate::commands::client::tail::positions::session_key;
 use crate::commands::client::tail::recent::RecentEvents;
 use crate::ops::config::NotifyCommand;
 
 /// Maximum number of alerts. Above it, the oldest is dropped: of the reported questions, else of the ended runs.
 /// An unreported question is dropped last.
-const ALERTS_MAX: usize = 1000;
+pub(super) const ALERTS_MAX: usize = 1000;
 /// Maximum bytes of all alerts, with the same effect.
-const ALERT_BYTES_MAX: usize = 16 << 20;
+pub(super) const ALERT_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of session names. At the limit, the older half is forgotten, and those sessions appear by id.
 const NAMES_MAX: usize = 10_000;
 /// The longest time in milliseconds that an alert is put off after the destination has refused it.
@@ -54,6 +55,8 @@ pub(super) struct Agenda {
     late: usize,
     /// The tool calls that have ended a wait in the terminal whose own call was unknown.
     closing_calls: RecentEvents,
+    /// The keys of the questions that lists have removed. At [`ALERTS_MAX`], the next list forgets them.
+    unlisted: HashSet<String>,
 }
 
 impl Agenda {
@@ -69,6 +72,7 @@ impl Agenda {
             dropped: 0,
             late: 0,
             closing_calls: RecentEvents::default(),
+            unlisted: HashSet::new(),
         }
     }
 
@@ -109,11 +113,63 @@ impl Agenda {
         let alert = Alert::read(text, kind, name, stated.map_or(now_ms, |time| time.min(now_ms)), &self.command);
         // Claude Code announces the terminal prompt that follows a timeout. That is the same question.
         let is_announcement = kind == AlertKind::InTerminal && attribute(text, "subject").is_empty();
+        if is_announcement && self.alerts.iter().any(|known| known.is_question_of(&attrs)) {
+            return;
+        }
         let is_continued = |known: &&mut Alert| known.kind == AlertKind::HandedOver && known.session == alert.session;
         if let Some(known) = self.alerts.iter_mut().rfind(is_continued).filter(|_| is_announcement) {
             (known.kind, known.id, self.is_changed) = (kind, alert.id, true);
         } else if !self.is_old(alert.began_ms, now_ms) && !self.alerts.iter().any(|known| known.key == alert.key) {
             self.add(alert);
+        }
+    }
+
+    /// Adds the questions that the relay lists, and removes the others unless the list is incomplete.
+    ///
+    /// The feed may be behind the list. Its older events then change nothing, because they precede the questions.
+    pub(super) fn apply_list(&mut self, list: &QuestionPage, now_ms: u64) {
+        if !list.is_incomplete {
+            let events = list.questions.iter().flat_map(ListedQuestion::events).map(EventAttributes::read);
+            let listed: HashSet<_> = events.map(|attrs| (attrs.session, attrs.id)).collect();
+            let removed = self.alerts.extract_if(.., |alert| {
+                // An agent may publish its question again after the relay's crash. That needs no second message, unless
+                // the first one is cleared.
+                let prevents_repeat =
+                    alert.is_reported && alert.message_id.is_empty() && alert.kind != AlertKind::HandedOver;
+                let is_listed = listed.contains(&(alert.session.as_str().into(), alert.id.as_str().into()));
+                alert.kind.is_question() && !is_listed && !prevents_repeat
+            });
+            if self.unlisted.len() >= ALERTS_MAX {
+                self.unlisted.clear();
+            }
+            self.unlisted.extend(removed.map(|alert| alert.key));
+        }
+        // As in a replay, a question's age follows its `time`.
+        let phase = std::mem::replace(&mut self.phase, FeedPhase::Replaying);
+        list.questions.iter().rev().for_each(|question| self.apply_listed(question, now_ms));
+        self.phase = phase;
+        self.is_changed = true;
+    }
+
+    /// Returns whether an event asks a question that a list has removed, and forgets the removal.
+    pub(super) fn take_unlisted(&mut self, text: &str) -> bool {
+        self.unlisted.remove(&event_key(text))
+    }
+
+    fn apply_listed(&mut self, question: &ListedQuestion, now_ms: u64) {
+        let events: Vec<_> = question.events().map(EventAttributes::read).collect();
+        let is_same = |alert: &Alert| events.iter().any(|attrs| alert.is_question_of(attrs));
+        if !self.alerts.iter().any(is_same) {
+            self.apply(&question.request, now_ms);
+        }
+        question.updates.iter().for_each(|update| self.apply(update, now_ms));
+        // The payload or the update that says so may be missing from the list.
+        if question.reason.as_deref() == Some("terminal")
+            && let Some(alert) = self.alerts.iter_mut().find(|alert| is_same(alert))
+            && alert.kind == AlertKind::Question
+        {
+            let seq = alert.seq;
+            move_to_terminal(alert, seq);
         }
     }
 
@@ -135,6 +191,7 @@ impl Agenda {
         }
         let (kind, run, subject) = (&*attrs.kind, attribute(text, "run"), attribute(text, "subject"));
         let epoch = attrs.position.map_or(0, |position| position.epoch);
+        let seq = attrs.position.map_or(u64::MAX, |position| position.seq);
         let hands_over = kind != "attention.answered"
             && (excludes_relay(attrs.data)
                 || (kind == "attention.timeout" && TERMINAL_AGENTS.contains(&&*attrs.agent)));
@@ -143,7 +200,11 @@ impl Agenda {
         // Qwen Code asks before it announces a call. A call ends one such wait: the oldest of those that fit it best.
         let unlinked = self.alerts.iter().filter(|alert| {
             let is_unlinked = is_affected(alert) && alert.kind == AlertKind::HandedOver && alert.call.is_empty();
-            is_unlinked && kind.starts_with("tool.") && epoch == alert.epoch && !differ(&run, &alert.run)
+            is_unlinked
+                && kind.starts_with("tool.")
+                && epoch == alert.epoch
+                && seq >= alert.seq
+                && !differ(&run, &alert.run)
         });
         let best = unlinked.rev().max_by_key(|alert| alert.likeness(&subject, attrs.data));
         let ended = best.filter(|_| self.closing_calls.is_new(&attrs.session, call)).map(|alert| alert.key.clone());
@@ -151,16 +212,17 @@ impl Agenda {
         self.alerts.retain_mut(|alert| match kind {
             _ if !is_affected(alert) || epoch < alert.epoch => true,
             _ if epoch > alert.epoch => false,
-            "session.ended" => false,
-            "run.finished" | "run.failed" | "run.cancelled" => alert.run != run,
             "attention.answered" | "attention.resolved" | "attention.timeout" => {
                 let is_named = alert.id == subject || alert.id == attrs.cause;
                 if is_named && hands_over {
-                    alert.kind = AlertKind::HandedOver;
-                    (alert.expires_ms, alert.needs_hold, has_moved) = (None, false, true);
+                    move_to_terminal(alert, attrs.position.map_or(0, |position| position.seq));
+                    has_moved = true;
                 }
                 !is_named || hands_over
             }
+            _ if seq < alert.seq => true,
+            "session.ended" => false,
+            "run.finished" | "run.failed" | "run.cancelled" => alert.run != run,
             // Subagents and parallel calls continue while one call waits.
             _ if alert.kind != AlertKind::HandedOver || differ(&run, &alert.run) => true,
             _ if alert.call.is_empty() && kind.starts_with("tool.") => ended.as_ref() != Some(&alert.key),
@@ -246,6 +308,14 @@ impl Agenda {
     }
 }
 
+/// Notes that the event at `seq` has moved a question to the terminal, where it does not expire.
+const fn move_to_terminal(alert: &mut Alert, seq: u64) {
+    alert.kind = AlertKind::HandedOver;
+    alert.seq = seq;
+    alert.expires_ms = None;
+    alert.needs_hold = false;
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -329,6 +399,49 @@ mod tests {
                 assert_eq!(due(&agenda), [], "{time}");
             }
         }
+    }
+
+    fn list(request: &str, updates: &[&str], reason: Option<&str>) -> QuestionPage {
+        let event = |members: &str| format!(r#"{{"session":"s",{members}}}"#);
+        let question = ListedQuestion {
+            json: String::new(),
+            request: event(request),
+            updates: updates.iter().copied().map(event).collect(),
+            reason: reason.map(str::to_owned),
+            is_truncated: false,
+        };
+        QuestionPage { questions: vec![question], next: None, cursor: String::new(), is_incomplete: false }
+    }
+
+    #[test]
+    fn a_feed_that_is_behind_the_list_neither_closes_nor_repeats_a_question() {
+        let events = [
+            r#""seq":1,"type":"run.finished","run":"r""#,
+            r#""seq":2,"type":"session.ended""#,
+            &format!(r#""seq":3,{ASK}"#),
+            r#""seq":4,"type":"tool.requested""#,
+            &format!(r#""seq":5,{TIMEOUT}"#),
+            r#""seq":6,"type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#,
+        ];
+        for updates in [&[][..], &events[4..5], &events[4..]] {
+            let mut agenda = agenda(FeedPhase::Live, &[]);
+            agenda.apply_list(&list(events[2], updates, None), NOW);
+            agenda.mark_reported(&agenda.alerts.clone(), "message");
+            for members in events {
+                agenda.apply(&format!(r#"{{"session":"s",{members}}}"#), NOW);
+                let reported: Vec<bool> = agenda.alerts.iter().map(|alert| alert.is_reported).collect();
+                assert_eq!(reported, [true], "{members} after {updates:?}");
+            }
+            agenda.apply(r#"{"session":"s","seq":7,"type":"run.finished","run":"r"}"#, NOW);
+            assert!(agenda.alerts.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_question_that_is_listed_as_in_the_terminal_moves_there_without_its_update() {
+        let mut agenda = agenda(FeedPhase::Live, &[ASK]);
+        agenda.apply_list(&list(ASK, &[], Some("terminal")), NOW);
+        assert_eq!(due(&agenda), [AlertKind::HandedOver]);
     }
 
     #[test]

@@ -56,6 +56,9 @@ pub(super) struct Alert {
     #[serde(skip)]
     pub(super) request: String,
     pub(super) epoch: u64,
+    /// The `seq` of the event, or of the one that moved its question to the terminal.
+    #[serde(default)]
+    pub(super) seq: u64,
     /// The agent and the session, ready to be shown.
     pub(super) who: String,
     /// The prompt, error or summary, ready to be shown. Empty unless `--capture` allows it.
@@ -106,6 +109,7 @@ impl Alert {
             tool: attribute(text, "subject"),
             request: request[..request.floor_char_boundary(REQUEST_BYTES_MAX)].to_owned(),
             epoch: attrs.position.map_or(0, |position| position.epoch),
+            seq: attrs.position.map_or(0, |position| position.seq),
             who: format!("{} in {session}", shown_name(&attrs.agent)),
             detail: detail.map(|detail| shown(&readable_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
@@ -122,6 +126,11 @@ impl Alert {
     /// Returns the agent's name if `who` shows the session's id instead of a name.
     pub(super) fn agent_before_session_id(&self) -> Option<&str> {
         self.who.strip_suffix(&shown_name(&self.session))?.strip_suffix(" in ")
+    }
+
+    /// Returns whether this is the question that an event asks or announces.
+    pub(super) fn is_question_of(&self, attrs: &EventAttributes<'_>) -> bool {
+        self.kind.is_question() && self.session == attrs.session && self.id == attrs.id
     }
 
     pub(super) fn is_expired(&self, now_ms: u64) -> bool {

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use super::agenda::FeedPhase;
-use super::names::replay_starts;
+use super::names::read_recent_starts;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::backoff::Backoff;
 use crate::commands::client::error::LinkError;
@@ -22,11 +22,24 @@ pub(super) trait EventSink {
 
     /// Receives a cursor that covers only events which [`Self::event`] has received, and the feed's phase.
     fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>>;
+
+    /// Returns the cursor at which a first run begins, or `None` to begin with the new events.
+    fn first_cursor(&mut self) -> Option<String> {
+        None
+    }
+
+    /// Notes that events may be missing.
+    fn gap(&mut self) {}
+
+    /// Returns whether the sink needs an event that it has received before.
+    fn wants_repeat(&mut self, _text: &str) -> bool {
+        false
+    }
 }
 
 /// Passes the events after `cursor`, or else the new events, to `sink`. Returns only on a permanent failure.
 ///
-/// With `wants_names`, it first passes on the events of [`replay_starts`].
+/// With `wants_names`, it first passes on the events of [`read_recent_starts`].
 pub(super) fn run(
     subscription: &TailSubscription<'_>,
     cursor: Option<String>,
@@ -95,12 +108,13 @@ impl CursorFollower<'_, '_> {
             );
         }
         self.is_checked = true;
-        let start = match self.cursor.clone() {
+        let start = match self.cursor.take().or_else(|| self.sink.first_cursor()) {
             Some(cursor) => cursor,
-            None => self.cursor.insert(self.subscription.open_at("now", false)?.1).clone(),
+            None => self.subscription.open_at("now", false)?.1,
         };
+        self.cursor = Some(start.clone());
         if self.wants_names {
-            self.read_names()?;
+            read_recent_starts(self.subscription.link, |start| self.sink.event(start))?;
             self.wants_names = false;
         }
         let (mut feed, mut cursor) = self.subscription.open_at(&start, true)?;
@@ -111,11 +125,14 @@ impl CursorFollower<'_, '_> {
                 match &parsed {
                     ServerMessage::Event(text) => {
                         let attrs = EventAttributes::read(text);
-                        if self.recent.is_new(&attrs.source, &attrs.id) {
+                        if self.recent.is_new(&attrs.source, &attrs.id) || self.sink.wants_repeat(text) {
                             self.sink.event(text)?;
                         }
                     }
-                    ServerMessage::CursorGap(reason) => notice(&format!("gap: {reason}")),
+                    ServerMessage::CursorGap(reason) => {
+                        notice(&format!("gap: {reason}"));
+                        self.sink.gap();
+                    }
                     ServerMessage::Dropped(count) => notice(&format!("dropped: {count} events without a session")),
                     ServerMessage::Ending(reason) => why = reason,
                     ServerMessage::Gap { .. } | ServerMessage::Other => {}
@@ -137,18 +154,5 @@ impl CursorFollower<'_, '_> {
                 return Ok(why);
             }
         }
-    }
-
-    /// Reads the starts of the sessions that already exist, because only that event has a session's name.
-    fn read_names(&mut self) -> Result<(), Box<dyn Error>> {
-        let mut feed = replay_starts(self.subscription.link)?;
-        while feed.wait()? {
-            while let Some((_, parsed)) = feed.next() {
-                if let ServerMessage::Event(text) = parsed {
-                    self.sink.event(&text)?;
-                }
-            }
-        }
-        Ok(())
     }
 }

@@ -5,6 +5,8 @@
 //! that is answered during an outage of the destination is never sent. A third thread holds questions (`hold.rs`).
 //! A fourth clears the ntfy messages of closed questions (`clear.rs`).
 //!
+//! At a first start and after a gap, the relay's list of open questions corrects the agenda (`open_questions.rs`).
+//!
 //! With `--filter` there is no agenda. The first thread posts each event before it reads the next, so the backlog stays
 //! in the relay.
 //!
@@ -18,6 +20,7 @@ mod follow;
 mod hold;
 mod message;
 mod names;
+mod open_questions;
 mod state;
 
 use std::error::Error;
@@ -30,13 +33,14 @@ use super::link::RelayLink;
 use super::tail::subscription::TailSubscription;
 use super::{interrupt, notice};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailFrom, TailWish};
+use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailWish};
 use agenda::{Agenda, FeedPhase};
 use alert::Alert;
 use destination::{Destination, PostOutcome, PostRetries};
 use follow::EventSink;
 use hold::HoldRequest;
 use message::HumanMessage;
+use open_questions::{ListOutcome, QuestionLister};
 use state::StateFile;
 
 pub(super) use destination::read_secret;
@@ -79,12 +83,15 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     let notifier = Arc::new(Notifier { progress: Mutex::new(progress), changed: Condvar::new() });
     let holds = command.link.is_some().then(|| hold::start(Arc::clone(&link))).transpose()?;
     let (report, failure) = mpsc::channel();
-    let (mut sink, report_feed) = (AgendaSink { notifier: Arc::clone(&notifier), holds }, report.clone());
+    let feed_notifier = Arc::clone(&notifier);
+    let report_feed = report.clone();
     let wants_names = command.format != NotifyFormat::Json;
     let feed_link = Arc::clone(&link);
     thread::Builder::new().name("feed".to_owned()).spawn(move || {
-        let followed = TailSubscription::new(&feed_link, &wish)
-            .and_then(|subscription| follow::run(&subscription, cursor, wants_names, &mut sink));
+        let followed = TailSubscription::new(&feed_link, &wish).and_then(|subscription| {
+            let mut sink = AgendaSink { notifier: feed_notifier, holds, lister: QuestionLister::new(&subscription) };
+            follow::run(&subscription, cursor, wants_names, &mut sink)
+        });
         report_feed.send(followed.map_err(|error| error.to_string()))
     })?;
     let (command, destination) = (command.clone(), Arc::new(destination));
@@ -143,17 +150,8 @@ fn subscription_args(command: &NotifyCommand) -> TailWish {
     }
     // A session's name needs the level `redacted`. `Alert::read` keeps all other content out of the message.
     let needs_names = command.format != NotifyFormat::Json && command.capture == "metadata";
-    TailWish {
-        having,
-        severity: None,
-        filter: command.filter.clone(),
-        from: TailFrom::Latest,
-        capture: Some(if needs_names { "redacted".to_owned() } else { command.capture.clone() }),
-        ws: false,
-        count: None,
-        positions: None,
-        raw: false,
-    }
+    let capture = if needs_names { "redacted".to_owned() } else { command.capture.clone() };
+    TailWish::selecting(having, command.filter.clone(), Some(capture))
 }
 
 /// The state that the threads share.
@@ -233,19 +231,48 @@ impl Notifier {
 }
 
 /// Applies the feed to the agenda.
-struct AgendaSink {
+struct AgendaSink<'a> {
     notifier: Arc<Notifier>,
     /// `None` if messages have no link through which to answer.
     holds: Option<Sender<HoldRequest>>,
+    lister: QuestionLister<'a>,
 }
 
-impl EventSink for AgendaSink {
+impl AgendaSink<'_> {
+    /// Applies the relay's list of open questions. Returns its cursor, or `None` if there is no list.
+    fn list_questions(&mut self) -> Option<String> {
+        let outcome = self.lister.list();
+        let mut progress = self.notifier.lock();
+        progress.state.set_needs_list(matches!(outcome, ListOutcome::TryLater));
+        let ListOutcome::Listed(list) = outcome else { return None };
+        progress.agenda.apply_list(&list, now_ms());
+        Some(list.cursor)
+    }
+}
+
+impl EventSink for AgendaSink<'_> {
+    fn first_cursor(&mut self) -> Option<String> {
+        self.list_questions()
+    }
+
+    fn gap(&mut self) {
+        self.notifier.lock().state.set_needs_list(true);
+    }
+
+    fn wants_repeat(&mut self, text: &str) -> bool {
+        self.notifier.lock().agenda.take_unlisted(text)
+    }
+
     fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
         self.notifier.lock().agenda.apply(text, now_ms());
         Ok(())
     }
 
     fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
+        // The feed keeps its own cursor, because the list's would skip the runs that have ended in between.
+        if phase == FeedPhase::Live && self.notifier.lock().state.needs_list() {
+            self.list_questions();
+        }
         let mut progress = self.notifier.lock();
         let NotifyProgress { agenda, state, is_failing } = &mut *progress;
         agenda.set_phase(phase);

@@ -1,23 +1,25 @@
 //! Finds the names of sessions that began before `notify` did. Only `session.started` has a session's name.
 //!
-//! The relay may remove that event at any time, so the names are read at the start. A history or a cluster can be too
-//! large for that. Only its recent names are read then, and each older one when a message first needs it.
+//! The relay may remove that event at any time, so the names of the most recent sessions are read at the start. Any
+//! other name is read when a message first needs it.
 
 use std::collections::VecDeque;
+use std::error::Error;
 use std::time::Duration;
-
-use serde::Deserialize;
 
 use super::alert::{Alert, session_name};
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
 use crate::commands::client::feed::Feed;
+use crate::commands::client::feed::message::ServerMessage;
 use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::commands::client::notice;
 use crate::commands::client::tail::positions::session_key;
 use crate::commands::http::percent_encode;
 use crate::wire::json::value_at;
 
+/// The number of sessions whose names are read at the start.
+const RECENT_SESSIONS: usize = 100;
 /// Maximum names that [`StoredNames`] remembers. At the limit, it forgets the one that it read first.
 const CACHED_NAMES_MAX: usize = 1000;
 /// If the relay is silent for this long, a message is sent without the missing names.
@@ -27,22 +29,38 @@ fn query() -> String {
     format!("filter={}&capture=redacted", percent_encode(r#"{"type":"session.started"}"#))
 }
 
-/// Opens a replay of the `session.started` events, from `recent_cursor` if the relay offers one.
-pub(super) fn replay_starts(link: &RelayLink) -> Result<Feed, LinkError> {
-    #[derive(Deserialize)]
-    struct EmptySessionList {
-        recent_cursor: Option<String>,
+/// Passes the last `session.started` of each recent session to `on_start`, the oldest first.
+pub(super) fn read_recent_starts(
+    link: &RelayLink,
+    mut on_start: impl FnMut(&str) -> Result<(), Box<dyn Error>>,
+) -> Result<(), Box<dyn Error>> {
+    match link.get(&format!("/history?{}&limit={RECENT_SESSIONS}", query())) {
+        Ok(page) => {
+            let sessions = value_at(&page, 0).and_then(|page| page.member("sessions"));
+            let sessions = sessions.into_iter().flat_map(|list| list.elements());
+            let starts: Vec<_> = sessions.filter_map(|session| session.member("latest")).collect();
+            starts.iter().rev().try_for_each(|start| on_start(start.text))
+        }
+        // A proxy may forward the event endpoints but not this one. A replay is then the only source of names.
+        Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => {
+            let mut feed =
+                Feed::Stream(link.stream(&format!("/stream?{}&live=0&from=all", query()), FEED_READ_TIMEOUT)?);
+            while feed.wait()? {
+                while let Some((_, parsed)) = feed.next() {
+                    if let ServerMessage::Event(text) = parsed {
+                        on_start(&text)?;
+                    }
+                }
+            }
+            Ok(())
+        }
+        // Without an index for the token's grants, the relay may have to search all of its events.
+        Err(LinkError::Timeout(why)) => {
+            notice(&format!("cannot read the names of recent sessions: {why}"));
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
     }
-    let mut list = match link.get("/history?limit=0") {
-        // A proxy may forward the event endpoints but not this one.
-        Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => Vec::new(),
-        other => other?.into_bytes(),
-    };
-    let start = match simd_json::from_slice(&mut list) {
-        Ok(EmptySessionList { recent_cursor: Some(cursor) }) => format!("cursor={}", percent_encode(&cursor)),
-        _ => "from=all".to_owned(),
-    };
-    Ok(Feed::Stream(link.stream(&format!("/stream?{}&live=0&{start}", query()), FEED_READ_TIMEOUT)?))
 }
 
 /// The names that were read from `/history` for earlier messages.

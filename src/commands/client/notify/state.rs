@@ -32,6 +32,8 @@ struct SavedNotifyState<'a> {
     alerts: Cow<'a, [Alert]>,
     #[serde(default)]
     uncleared: Cow<'a, [String]>,
+    #[serde(default)]
+    needs_list: bool,
 }
 
 pub(super) struct StateFile {
@@ -40,6 +42,8 @@ pub(super) struct StateFile {
     cursor: Option<String>,
     /// The sequence ids of the ntfy messages that are still to be cleared, oldest first.
     uncleared: Vec<String>,
+    /// Whether events before the cursor were missed, and the open questions have not been listed since.
+    needs_list: bool,
     saved_at: Option<Instant>,
 }
 
@@ -47,9 +51,10 @@ impl StateFile {
     /// Opens the file, and returns its alerts. A missing or empty file means that this is the first run.
     pub(super) fn load(path: Option<PathBuf>, settings: String) -> io::Result<(Self, Vec<Alert>)> {
         let saved = path.as_deref().map(read).transpose()?.flatten();
-        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), saved_at: None };
+        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), needs_list: true, saved_at: None };
         let Some(saved) = saved else { return Ok((this, Vec::new())) };
         this.cursor = Some(saved.cursor);
+        this.needs_list = saved.needs_list;
         if saved.settings == this.settings {
             this.uncleared = saved.uncleared.into_owned();
             return Ok((this, saved.alerts.into_owned()));
@@ -63,6 +68,14 @@ impl StateFile {
 
     pub(super) fn cursor(&self) -> Option<&str> {
         self.cursor.as_deref()
+    }
+
+    pub(super) const fn needs_list(&self) -> bool {
+        self.needs_list
+    }
+
+    pub(super) const fn set_needs_list(&mut self, needs_list: bool) {
+        self.needs_list = needs_list;
     }
 
     pub(super) fn uncleared(&self) -> &[String] {
@@ -90,7 +103,14 @@ impl StateFile {
     pub(super) fn save(&mut self, alerts: &[Alert]) -> io::Result<()> {
         let (Some(path), Some(cursor)) = (&self.path, self.cursor.clone()) else { return Ok(()) };
         let (settings, uncleared) = (self.settings.clone(), self.uncleared.as_slice().into());
-        let saved = SavedNotifyState { version: VERSION, cursor, settings, alerts: alerts.into(), uncleared };
+        let saved = SavedNotifyState {
+            version: VERSION,
+            cursor,
+            settings,
+            alerts: alerts.into(),
+            uncleared,
+            needs_list: self.needs_list,
+        };
         let json = simd_json::to_vec(&saved).map_err(io::Error::other)?;
         let mut next = path.as_os_str().to_owned();
         next.push(".next");
@@ -112,7 +132,7 @@ fn read(path: &Path) -> io::Result<Option<SavedNotifyState<'static>>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(&error.to_string())),
         Ok(json) if json.is_empty() => {
-            notice(&format!("{} is empty, as after a power failure; reporting only new events", path.display()));
+            notice(&format!("{} is empty, as after a power failure; starting without it", path.display()));
             Ok(None)
         }
         Ok(json) => simd_json::from_slice::<SavedNotifyState<'static>>(&mut json.into_bytes())

@@ -1,0 +1,240 @@
+//! How `notify` uses `/questions` at its first start and after a gap, and how it works without that route.
+
+use std::sync::{Arc, Mutex};
+
+use super::*;
+use crate::support::proxy::{Proxy, read_http_head};
+
+/// A status and a body.
+type FixedResponse = (&'static str, &'static str);
+
+/// A relay that keeps two events per session, behind a proxy that can answer for a path itself.
+struct Scene {
+    relay: Relay,
+    proxy: Proxy,
+    overrides: Arc<Mutex<BTreeMap<&'static str, FixedResponse>>>,
+    to: String,
+    posts: Receiver<ReceivedPost>,
+    state: PathBuf,
+    failures: u64,
+}
+
+impl Scene {
+    fn new() -> Self {
+        let relay_address = free_address();
+        let overrides: Arc<Mutex<BTreeMap<&str, FixedResponse>>> = Arc::default();
+        let shared = Arc::clone(&overrides);
+        let proxy = Proxy::with_handler(move |mut client| {
+            let head = read_http_head(&mut client.reader)?;
+            let fixed = shared.lock().unwrap().get(head.split([' ', '?']).nth(1).unwrap()).copied();
+            let Some((status, body)) = fixed else {
+                // Each request must pass through this handler.
+                return client.forward(relay_address, head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes());
+            };
+            let length = body.len();
+            client.respond(&format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"))
+        });
+        let (address, posts) = start_receiver();
+        let to = format!("http://{address}/agents");
+        let relay = Self::start_relay(relay_address);
+        Self { relay, proxy, overrides, to, posts, state: scratch("state"), failures: 0 }
+    }
+
+    fn start_relay(address: SocketAddr) -> Relay {
+        Relay::start(|options| {
+            options.token(TOKEN).env("AEP_PORT", address.port()).env("AEP_BUFFER", 2).env("AEP_CORES", 1);
+        })
+    }
+
+    /// Replaces the relay with one that knows nothing, while the proxy is down. `events` are its first.
+    fn replace_relay(&mut self, events: &[String]) {
+        self.proxy.refuse();
+        self.relay.kill();
+        self.relay = Self::start_relay(self.relay.address());
+        self.relay.publish(events);
+        self.proxy.accept();
+    }
+
+    fn start_notify(&self, flags: &[&str]) -> Notify {
+        let url = format!("--url=http://{}", self.proxy.address);
+        let state = format!("--state={}", self.state.display());
+        Notify::start(&self.relay, &self.to, &[flags, &[&url, &state]].concat())
+    }
+
+    fn start_webhook_notify(&self) -> Notify {
+        self.start_notify(&["--format=json", "--after=0"])
+    }
+
+    fn answer_for(&self, path: &'static str, response: FixedResponse) {
+        self.overrides.lock().unwrap().insert(path, response);
+    }
+
+    /// Publishes an event, and two more that evict it.
+    fn publish_and_evict(&self, event: String) {
+        let parsed: Value = serde_json::from_str(&event).unwrap();
+        let filler = |seq| agent_says(parsed["session"].as_str().unwrap(), seq, "state.delta", json!({}));
+        self.relay.publish(&[event, filler(100), filler(101)]);
+    }
+
+    /// Returns the ids of the events that the webhook receives before a failure that is published now.
+    fn posted_ids(&mut self) -> Vec<String> {
+        self.failures += 1;
+        self.relay.publish(&[failure("last", self.failures)]);
+        let ids = std::iter::repeat_with(|| next(&self.posts, "200 OK").json()["id"].as_str().unwrap().to_owned());
+        ids.take_while(|id| *id != format!("last-{}", self.failures)).collect()
+    }
+
+    /// Leaves a state file in which a question is still to be reported.
+    fn save_unsent_question(&self, session: &str) {
+        let notify = self.start_webhook_notify();
+        self.relay.publish(&[question(session, 0)]);
+        next(&self.posts, "503 Busy\r\nRetry-After: 120");
+        notify.stop();
+    }
+
+    fn saved(&self) -> Value {
+        serde_json::from_str(&fs::read_to_string(&self.state).unwrap()).unwrap()
+    }
+}
+
+fn moved(session: &str) -> String {
+    let more = json!({"subject": format!("{session}-0"), "data": {"respond_via": ["oob"]}});
+    agent_says(session, 1, "attention.timeout", more)
+}
+
+fn announced(session: &str) -> String {
+    agent_says(session, 2, "attention.requested", json!({"data": {"respond_via": ["oob"]}}))
+}
+
+#[test]
+fn a_first_start_reports_each_open_question_once() {
+    let mut scene = Scene::new();
+    scene.publish_and_evict(question("evicted", 0));
+    scene.relay.publish(&[
+        question("answered", 0),
+        answered("answered", 1),
+        agent_says("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"})),
+        agent_says("other", 0, "attention.requested", json!({"agent": "other"})),
+        failure("failed", 0),
+        question("terminal", 0),
+        moved("terminal"),
+        announced("terminal"),
+    ]);
+    let flags = ["--format=json", "--after=0", "--agent=coder"];
+    let notify = scene.start_notify(&flags);
+    assert_eq!(scene.posted_ids(), ["evicted-0", "terminal-0"]);
+    notify.stop();
+
+    // The gap makes the next process read the list again.
+    scene.publish_and_evict(question("missed", 0));
+    let _notify = scene.start_notify(&flags);
+    assert_eq!(scene.posted_ids(), ["missed-0"]);
+}
+
+#[test]
+fn a_listed_question_is_due_by_its_own_time() {
+    let mut scene = Scene::new();
+    let time = humantime::format_rfc3339(SystemTime::now() - Duration::from_secs(1200)).to_string();
+    scene.relay.publish(&[question("new", 0), agent_says("due", 0, "attention.requested", json!({"time": time}))]);
+    let _notify = scene.start_notify(&["--format=json", "--after=10m"]);
+    assert_eq!(scene.posted_ids(), ["due-0"]);
+}
+
+#[test]
+fn a_gap_drops_closed_questions_adds_missed_ones_and_keeps_failures() {
+    let mut scene = Scene::new();
+    scene.save_unsent_question("closed");
+    scene.publish_and_evict(answered("closed", 1));
+    scene.publish_and_evict(question("missed", 0));
+    scene.relay.publish(&[failure("failed", 0)]);
+    let _notify = scene.start_webhook_notify();
+    assert_eq!(scene.posted_ids(), ["failed-0", "missed-0"]);
+}
+
+#[test]
+fn an_incomplete_list_drops_no_question() {
+    let mut scene = Scene::new();
+    scene.save_unsent_question("unlisted");
+    scene.publish_and_evict(agent_says("other", 0, "run.started", json!({})));
+    scene.answer_for("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#));
+    let notify = scene.start_webhook_notify();
+    assert_eq!(scene.posted_ids(), ["unlisted-0"]);
+    assert!(notify.log().contains("too many questions"), "{}", notify.log());
+}
+
+#[test]
+fn a_message_is_cleared_if_its_answer_was_lost_in_a_gap() {
+    let scene = Scene::new();
+    scene.relay.publish(&[agent_says("s", 0, "attention.requested", json!({}))]);
+    let flags = ["--format=ntfy", "--after=0"];
+    let notify = scene.start_notify(&flags);
+    let id = next(&scene.posts, "200 OK").json()["sequence_id"].as_str().unwrap().to_owned();
+    notify.stop();
+    scene.publish_and_evict(answered("s", 1));
+    let _notify = scene.start_notify(&flags);
+    assert_eq!(next(&scene.posts, "200 OK").line, format!("PUT /agents/{id}/clear HTTP/1.1"));
+}
+
+#[test]
+fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
+    let mut scene = Scene::new();
+    let _notify = scene.start_notify(&["--format=json", "--after=0"]);
+    let [reported, refused] = [question("reported", 0), question("refused", 0)];
+    scene.relay.publish(&[&reported, &refused]);
+    assert_eq!(next(&scene.posts, "200 OK").json()["id"], "reported-0");
+    let mut in_flight = scene.posts.recv_timeout(DEADLINE).unwrap();
+
+    scene.replace_relay(&[question("new", 0)]);
+    wait_until("notify drops the question", || !scene.saved().to_string().contains("refused-0"));
+    in_flight.respond("503 Busy");
+    assert_eq!(scene.posted_ids(), ["new-0"]);
+    scene.relay.publish(&[reported, refused]);
+    assert_eq!(scene.posted_ids(), ["refused-0"]);
+}
+
+#[test]
+fn new_questions_are_reported_through_a_proxy_without_the_route() {
+    for response in [
+        ("404 Not Found", r#"{"error":"not-found"}"#),
+        ("403 Forbidden", "denied"),
+        ("200 OK", "<h1>Welcome</h1>"),
+        ("503 Service Unavailable", "no server"),
+    ] {
+        let mut scene = Scene::new();
+        scene.answer_for("/questions", response);
+        scene.relay.publish(&[question("earlier", 0)]);
+        scene.save_unsent_question("saved");
+        scene.publish_and_evict(question("missed", 0));
+        scene.relay.publish(&[question("replayed", 0)]);
+        let notify = scene.start_webhook_notify();
+        assert_eq!(scene.posted_ids(), ["saved-0", "replayed-0"], "{response:?}");
+        assert_eq!(notify.log().matches("open questions").count(), 1, "{}", notify.log());
+    }
+}
+
+#[test]
+fn a_list_that_failed_is_read_after_a_restart() {
+    let mut scene = Scene::new();
+    scene.start_webhook_notify().stop();
+    scene.publish_and_evict(question("missed", 0));
+    scene.answer_for("/questions", ("503 Service Unavailable", r#"{"error":"busy"}"#));
+    let notify = scene.start_webhook_notify();
+    assert!(scene.posted_ids().is_empty());
+    notify.stop();
+    scene.overrides.lock().unwrap().clear();
+    let notify = scene.start_webhook_notify();
+    assert_eq!(scene.posted_ids(), ["missed-0"]);
+    assert!(!notify.log().contains("gap"), "{}", notify.log());
+}
+
+#[test]
+fn a_session_is_named_through_a_proxy_that_forwards_only_the_stream() {
+    let scene = Scene::new();
+    for path in ["/questions", "/history"] {
+        scene.answer_for(path, ("404 Not Found", ""));
+    }
+    scene.relay.publish(&[agent_says("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
+    let _notify = scene.start_notify(&["--format=ntfy"]);
+    scene.relay.publish(&[failure("s", 1)]);
+    assert_eq!(next(&scene.posts, "200 OK").json()["message"], "coder in api failed");
+}
