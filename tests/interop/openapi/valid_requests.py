@@ -46,6 +46,20 @@ def call_activity_operations(main, admin):
         admin.call("disconnectOne", path=connection, body={})
 
 
+def call_question_operations(main):
+    request = {"type": "attention.requested", "data": {"kind": "input", "prompt": "Go on?"}}
+    timeout = {"type": "attention.timeout", "subject": "moved-1", "data": {"respond_via": ["oob"]}}
+    for event in (activity_event("asks", 1, **request), activity_event("moved", 1, **request)):
+        main.call("publishEvents", body=event)
+    main.call("publishEvents", body=activity_event("moved", 2, **timeout))
+    query = {"limit": 1, "filter": '{"session":["asks","moved"]}'}
+    first = main.call("listQuestions", query=query)
+    second = main.call("listQuestions", query={**query, "before": first["next"]})
+    items = first["questions"] + second["questions"]
+    found = {item["event"]["id"]: (item["reason"], len(item.get("updates", []))) for item in items}
+    assert found == {"moved-1": ("terminal", 1), "asks-1": ("no-route", 0)}, items
+
+
 def call_session_operations(main):
     def post(event_id, event_type, payload):
         identity = {"aep_version": "0.1", "id": event_id, "source": "test", "created_at": "2026-01-01T12:00:00Z"}
@@ -93,6 +107,7 @@ def call_actions(admin):
 def call_all(main, admin):
     """Calls every operation except the WebSocket upgrades and `drain`."""
     call_activity_operations(main, admin)
+    call_question_operations(main)
     call_session_operations(main)
     call_device_operations(main, admin)
     call_actions(admin)
