@@ -197,9 +197,9 @@ fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
     let open = || open(&directory, LIMITS);
     let database = open().unwrap();
     assert!(matches!(open(), Err(StoreError::Locked(..))));
-    database.connection.pragma_update(None, "user_version", 6).unwrap();
+    database.connection.pragma_update(None, "user_version", 7).unwrap();
     drop(database);
-    assert!(matches!(open(), Err(StoreError::Newer(_, 6, 5))));
+    assert!(matches!(open(), Err(StoreError::Newer(_, 7, 6))));
     let (file, damaged) = (directory.0.join(HISTORY_FILE), vec![b'x'; 20_000]);
     fs::remove_dir_all(&directory.0).and_then(|()| fs::create_dir(&directory.0)).unwrap();
     fs::write(&file, &damaged).unwrap();
