@@ -178,6 +178,7 @@ fn a_token_that_reads_only_requests_sees_that_a_question_waits_in_the_terminal()
 fn the_page_loads_a_truncated_request_and_warns_of_an_overflow() {
     let relay = Relay::start(|options| {
         options.env("AEP_BUFFER_BYTES", "4MiB").env("AEP_MAX_BODY", "128KiB").env("AEP_BUFFER", 2);
+        options.env("AEP_CORES", 2);
     });
     let large = |name: &str| {
         let data = permission(&format!("{} end of {name}", "x".repeat(50_000)));
@@ -199,4 +200,33 @@ fn the_page_loads_a_truncated_request_and_warns_of_an_overflow() {
     page.wait_for("#link", "incomplete");
     page.wait_for("#questions", "q200");
     page.inspect("watch-incomplete");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn sessions_beyond_the_first_page_get_their_state_and_their_name_in_a_notification() {
+    let relay = Relay::plain();
+    relay.publish(&[
+        event("named", 0).kind("session.started").data(r#"{"label":"Nightly audit"}"#).build(),
+        // The question is old enough for a silent session, but its agent has published since.
+        ask("active", 0, "old").text("time", "2020-01-01T00:00:00Z").build(),
+        question("active", 1).kind("progress.status").build(),
+    ]);
+    relay.publish(&Vec::from_iter(
+        (0..300).map(|number| question(&format!("s{number}"), 0).kind("run.started").build()),
+    ));
+    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    page.call_browser("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
+    expect_cards(&mut page, &["old"]);
+    page.press("#notify", "Notify me");
+    page.wait_for("#notify[aria-pressed=true]", "Notify me");
+    // A background tab draws no frames.
+    page.evaluate(
+        "window.raised = [];
+         window.requestAnimationFrame = () => 0;
+         window.Notification = class { constructor(title) { raised.push(title); } close() {} }; 0",
+    );
+    relay.publish(&[ask("named", 1, "new").build()]);
+    page.wait("a notification", "raised.length");
+    assert_eq!(page.evaluate("raised"), json!(["coder asks: Nightly audit"]));
 }
