@@ -122,7 +122,7 @@ fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
     for garbage in ["", "hello", "aep-cluster 7"] {
         nats.request("aep.aep.log.x", garbage);
     }
-    nats.request(&crate::losses::subject(), &mixed);
+    nats.request(&crate::nats::subject("s"), &mixed);
     relay.publish(&sent[1..]);
     assert_eq!((replay(&relay, "all"), relay.metric("cluster_rejected", "")), (sent, 7));
     nats.request("aep.aep.log.c", "aep-cluster 2 ff 2\n");

@@ -1,12 +1,11 @@
 //! NATS loses records from the middle of the stream, and the relay announces the loss.
 
 use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use crate::cursors::client::{CursorStream, Received, replayed};
-use crate::nats::{Nats, relay};
+use crate::nats::{Nats, relay, subject};
 use crate::support::{Relay, Sse, Ws, wait_until};
 use crate::{after, events, is_ready, large_events, replay};
 
@@ -19,15 +18,11 @@ fn lossy_nats() -> Nats {
     nats
 }
 
-/// Returns the subject of the session `s`.
-pub(crate) fn subject() -> String {
-    format!("aep.aep.log.s.{}", URL_SAFE_NO_PAD.encode(&Sha256::digest("s")[..16]))
-}
-
 /// Publishes events of the session `s`, and returns the NATS message that holds them.
 fn store(nats: &Nats, relay: &Relay, events: &[String]) -> Value {
     relay.publish(events);
-    nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": subject() }).to_string())["message"].take()
+    nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": subject("s") }).to_string())["message"]
+        .take()
 }
 
 fn delete(nats: &Nats, message: &Value) {
@@ -89,9 +84,9 @@ fn record_lost_without_a_skipped_sequence_number_is_announced() {
         let first = store(&nats, &relay, &sent[..1]);
         let text = String::from_utf8(STANDARD.decode(first["data"].as_str().unwrap()).unwrap()).unwrap();
         let id = text.split(' ').collect::<Vec<_>>()[2..4].join(":");
-        nats.request(&subject(), &format!("aep-cluster 1 ff 1 1 {}:{id}\n{}\n", first["seq"], sent[1]));
+        nats.request(&subject("s"), &format!("aep-cluster 1 ff 1 1 {}:{id}\n{}\n", first["seq"], sent[1]));
         consumer.expect(&sent[..2]);
-        nats.request(&subject(), &format!("aep-cluster 1 {next}\n{}\n", sent[3]));
+        nats.request(&subject("s"), &format!("aep-cluster 1 {next}\n{}\n", sent[3]));
         assert_eq!(consumer.json()["type"], "closing");
         wait_until("the relay recovers", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));
         assert_eq!(replay(&relay, &after(&["s"], 1)), notice_then(&sent, 3));
@@ -105,7 +100,7 @@ fn positions_skipped_by_the_emitter_and_records_without_links_are_not_a_loss() {
     let relay = relay(&nats.url(), &[("AEP_BUFFER", "1")]);
     let sent: Vec<_> = events("s", 0..40).into_iter().step_by(10).collect();
     relay.publish(&sent[..1]);
-    nats.request(&subject(), &format!("aep-cluster 1 ff 7 7\n{}\n", sent[1]));
+    nats.request(&subject("s"), &format!("aep-cluster 1 ff 7 7\n{}\n", sent[1]));
     sent[2..].chunks(1).for_each(|event| relay.publish(event));
     assert_eq!(replay(&relay, &after(&["s"], 0)), sent[1..]);
     assert_eq!(relay.metric("cluster_gaps", ""), 0);
@@ -149,7 +144,7 @@ fn purging_one_session_leaves_another_that_skips_positions_readable() {
     first.publish(&kept);
     first.publish(&events("s", 0..3));
     drop(first);
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": subject() }).to_string());
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": subject("s") }).to_string());
     let relay = nats.relay();
     assert_eq!(replay(&relay, "all"), kept);
     assert_eq!(CursorStream::resume(&relay, "{}", "start").replay(), replayed(&[], &kept));

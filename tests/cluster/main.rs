@@ -19,6 +19,7 @@ mod model;
 mod nats;
 mod nginx;
 mod operation;
+mod questions;
 mod random;
 mod restarts;
 mod rewinds;

@@ -10,6 +10,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sha2::{Digest, Sha256};
+
 use crate::support::program::signal;
 use crate::support::proxy::Proxy;
 use crate::support::{DEADLINE, Options, Relay, require, wait_until};
@@ -216,6 +220,11 @@ impl Drop for Nats {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Returns the subject of a session's records.
+pub fn subject(session: &str) -> String {
+    format!("aep.aep.log.s.{}", URL_SAFE_NO_PAD.encode(&Sha256::digest(session)[..16]))
 }
 
 pub fn configure(options: &mut Options, url: &str, settings: &[(&str, &str)]) {

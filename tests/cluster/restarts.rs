@@ -5,14 +5,15 @@ use std::os::unix::net::UnixDatagram;
 use serde_json::json;
 
 use crate::limits::account;
-use crate::nats::{JETSTREAM, Link, Nats, Site, relay};
+use crate::nats::{JETSTREAM, Link, Nats, Site, relay, subject};
 use crate::support::{DEADLINE, Relay, wait_until};
-use crate::{admin, after, events, is_ready, large_events, losses, replay};
+use crate::{admin, after, events, is_ready, large_events, replay};
 
-const SMALL_BUFFERS: [(&str, &str); 3] = [("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")];
+pub(crate) const SMALL_BUFFERS: [(&str, &str); 3] =
+    [("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")];
 
 /// Publishes the session `old`, and then 12 MB of another. Returns the events of `old`.
-fn fill(relay: &Relay) -> Vec<String> {
+pub(crate) fn fill(relay: &Relay) -> Vec<String> {
     let old = events("old", 0..5);
     relay.publish(&old);
     large_events("filler", 0..200, 60_000).chunks(1).for_each(|event| relay.publish(event));
@@ -78,7 +79,7 @@ fn a_purged_session_leaves_the_others_listed() {
     first.publish(&events("s", 1..2));
     first.publish(&events("new", 0..1));
     drop(first);
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": losses::subject() }).to_string());
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": subject("s") }).to_string());
     let restarted = relay(&nats.url(), &SMALL_BUFFERS);
     wait_until("the relay is ready", || is_ready(&restarted));
     let list = restarted.get("/history").json();

@@ -8,6 +8,7 @@ mod examples;
 mod feed;
 mod index_limits;
 mod operation;
+mod questions;
 mod reference;
 mod run;
 mod script;
@@ -33,12 +34,8 @@ fn scoped_tokens_get_the_same_answers_in_rare_cases() {
 
 fn compare_stores(seed: u64) {
     let operations = script::generate(seed, setting("MODEL_ROUNDS", 8));
-    let chosen = std::env::var("MODEL_STORE").ok();
-    let mut stores = Store::ALL.to_vec();
-    stores.retain(|store| chosen.as_ref().is_none_or(|name| format!("{store:?}").eq_ignore_ascii_case(name)));
-    assert!(!stores.is_empty(), "MODEL_STORE must be memory, disk or nats");
     thread::scope(|scope| {
-        for store in stores {
+        for store in Store::chosen() {
             let deployment = Deployment::start(store, &run::settings(store, script::FIRST_SHAPE));
             scope.spawn(|| run::run(deployment, &operations));
         }

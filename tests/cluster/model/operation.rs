@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::support::unplaced;
+use crate::random::Random;
+use crate::support::{Http, Relay, query, request, unplaced};
 
 /// An epoch and a sequence number.
 pub type Position = (u64, u64);
@@ -78,10 +79,13 @@ pub enum Token {
     Named,
     Agent,
     Kind,
+    /// Reads only the metadata of requests, and may answer in some sessions.
+    Approver,
 }
 
 impl Token {
     pub const SCOPED: [Self; 4] = [Self::Prefix, Self::Named, Self::Agent, Self::Kind];
+    pub const CONFIGURED: [Self; 5] = [Self::Prefix, Self::Named, Self::Agent, Self::Kind, Self::Approver];
 
     pub fn grant(self) -> Rules {
         let rules = Rules::default();
@@ -91,7 +95,24 @@ impl Token {
             Self::Named => rules.with("session", &["a-0", "b-3", "a-8"]),
             Self::Agent => rules.with("agent", &["coder"]),
             Self::Kind => rules.with("type", &["run.*"]),
+            Self::Approver => rules.with("type", &["attention.requested"]),
         }
+    }
+
+    /// Returns all grants of a scoped token, as the configuration states them.
+    pub fn grants(self) -> Value {
+        let filter = self.grant().json();
+        if self != Self::Approver {
+            return json!({ "read": [{ "filter": filter }] });
+        }
+        json!({
+            "read": [{ "filter": filter, "capture": "metadata" }],
+            "command": [{ "session": "a-*", "type": "control.attention.respond" }, { "type": "control.cancel" }],
+        })
+    }
+
+    pub fn may_answer(self, session: &str) -> bool {
+        self == Self::Main || (self == Self::Approver && session.starts_with("a-"))
     }
 
     pub fn secret(self) -> String {
@@ -142,7 +163,7 @@ pub struct Subscription {
     pub transport: Transport,
 }
 
-/// A request to `/history`, which is read to its last page.
+/// A request to `/history` or `/questions`, which is read to its last page.
 #[derive(Debug, Clone, Default)]
 pub struct Listing {
     pub view: View,
@@ -156,6 +177,24 @@ impl Listing {
     pub fn matches(&self, event: &Event) -> bool {
         self.view.matches(event) && (self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX)).contains(&event.second)
     }
+
+    /// Requests one page from `path`, with some more parameters.
+    pub fn page(&self, relay: &Relay, path: &str, more: &[(&str, Option<&str>)]) -> Value {
+        let values = [
+            ("filter", Some(self.view.filter.json().to_string())),
+            ("session", self.session.clone()),
+            ("limit", Some(self.limit.to_string())),
+            ("since", self.since.map(timestamp)),
+            ("until", self.until.map(timestamp)),
+            ("access_token", Some(self.view.token.secret())),
+        ];
+        let all = values.iter().map(|(name, value)| (*name, value.as_deref())).chain(more.iter().copied());
+        let parameters: Vec<_> = all.filter_map(|(name, value)| Some((name, value?))).collect();
+        let target = query(path, &parameters);
+        let (_, response) = Http::exchange(relay, request("GET", &target, &[], b""));
+        assert_eq!(response.status, 200, "{target}: {}", response.text());
+        response.json()
+    }
 }
 
 /// The settings of a relay process that must not affect its answers.
@@ -165,6 +204,17 @@ pub struct Shape {
     pub cached_events: usize,
     pub cached_sessions: usize,
     pub has_few_bytes: bool,
+}
+
+impl Shape {
+    pub fn pick(random: &mut Random) -> Self {
+        Self {
+            cores: random.pick(&[1, 1, 2, 3, 7]),
+            cached_events: random.pick(&[1, 5, 10_000]),
+            cached_sessions: random.pick(&[1, 4, 500]),
+            has_few_bytes: random.one_in(2),
+        }
+    }
 }
 
 #[derive(Debug, Clone)]

@@ -197,7 +197,7 @@ impl Model {
             Token::Agent => {
                 self.ever(session).next().is_some_and(|first| token.grant().allows("agent", first.event.agent))
             }
-            Token::Kind => false,
+            Token::Kind | Token::Approver => false,
         }
     }
 

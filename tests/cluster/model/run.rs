@@ -12,7 +12,7 @@ use super::feed::{Feed, Item};
 use super::operation::*;
 use super::reference::{MEMORY_EVENTS, MEMORY_SESSIONS, Model};
 use super::store::{Deployment, Store};
-use crate::support::{DEADLINE, Http, query, request};
+use crate::support::DEADLINE;
 
 const BODY_BYTES: usize = 32 << 10;
 /// A run continues after a wrong answer, until it has found this many.
@@ -199,20 +199,7 @@ impl Run {
     }
 
     fn page(&self, listing: &Listing, before: Option<&str>) -> Value {
-        let values = [
-            ("filter", Some(listing.view.filter.json().to_string())),
-            ("session", listing.session.clone()),
-            ("limit", Some(listing.limit.to_string())),
-            ("since", listing.since.map(timestamp)),
-            ("until", listing.until.map(timestamp)),
-            ("before", before.map(str::to_owned)),
-            ("access_token", Some(listing.view.token.secret())),
-        ];
-        let parameters: Vec<_> = values.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
-        let target = query("/history", &parameters);
-        let (_, response) = Http::exchange(&self.deployment.relay, request("GET", &target, &[], b""));
-        assert_eq!(response.status, 200, "{target}: {}", response.text());
-        response.json()
+        listing.page(&self.deployment.relay, "/history", &[("before", before)])
     }
 }
 

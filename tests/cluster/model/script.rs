@@ -49,9 +49,9 @@ struct Script {
 impl Script {
     fn operation(&mut self) -> Operation {
         match self.random.below(100) {
-            0 => Operation::Restart(self.shape()),
+            0 => Operation::Restart(Shape::pick(&mut self.random)),
             // A cluster relay remembers the most when it runs for several days.
-            1 if self.day % 4 == 3 => Operation::Kill(self.shape()),
+            1 if self.day % 4 == 3 => Operation::Kill(Shape::pick(&mut self.random)),
             1..25 => Operation::Publish(self.batch()),
             25..60 => Operation::Replay(self.subscription(false)),
             60..65 => {
@@ -60,15 +60,6 @@ impl Script {
             }
             65..77 => self.follow(),
             _ => Operation::List(self.listing()),
-        }
-    }
-
-    fn shape(&mut self) -> Shape {
-        Shape {
-            cores: self.random.pick(&[1, 1, 2, 3, 7]),
-            cached_events: self.random.pick(&[1, 5, 10_000]),
-            cached_sessions: self.random.pick(&[1, 4, 500]),
-            has_few_bytes: self.random.one_in(2),
         }
     }
 

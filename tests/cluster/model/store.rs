@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
@@ -9,7 +10,7 @@ use super::operation::Token;
 use crate::is_ready;
 use crate::nats::{self, Nats, TOKEN};
 use crate::support::clock::Clock;
-use crate::support::{Relay, scratch_directory, wait_until};
+use crate::support::{Relay, query, scratch_directory, wait_until};
 
 pub type Settings = [(&'static str, usize)];
 
@@ -22,6 +23,15 @@ pub enum Store {
 
 impl Store {
     pub const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Nats];
+
+    /// Returns the store that `MODEL_STORE` names, or all of them.
+    pub fn chosen() -> Vec<Self> {
+        let chosen = std::env::var("MODEL_STORE").ok();
+        let mut stores = Self::ALL.to_vec();
+        stores.retain(|store| chosen.as_ref().is_none_or(|name| format!("{store:?}").eq_ignore_ascii_case(name)));
+        assert!(!stores.is_empty(), "MODEL_STORE must be memory, disk or nats");
+        stores
+    }
 }
 
 enum Backend {
@@ -46,10 +56,10 @@ impl Deployment {
             Store::Nats => Backend::Nats { server: Nats::start(), first_of_today: None },
         };
         let directory = scratch_directory("model");
-        let tokens = Token::SCOPED.map(|token| {
+        let tokens = Token::CONFIGURED.map(|token| {
             let file = directory.join(format!("{token:?}.token"));
             fs::write(&file, token.secret()).unwrap();
-            let grants = json!({ "read": [{ "filter": token.grant().json() }] });
+            let grants = token.grants();
             format!("[[auth.token]]\nname = '{token:?}'\nfile = {file:?}\ngrants = '{grants}'\n")
         });
         fs::write(directory.join("relay.toml"), tokens.concat()).unwrap();
@@ -62,6 +72,25 @@ impl Deployment {
             assert!(self.relay.term().success());
         }
         self.relay = spawn(&self.backend, &self.directory, settings);
+    }
+
+    /// Erases a session as the manual describes. A cluster needs a restart for that, which uses `settings`.
+    pub fn erase(&mut self, session: &str, settings: &Settings) {
+        let Backend::Nats { server, .. } = &self.backend else {
+            let response = self.relay.request("DELETE", &query("/history", &[("session", session)]), &[], b"");
+            return assert_eq!(response.status, 200, "{}", response.text());
+        };
+        assert!(self.relay.term().success());
+        server.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": nats::subject(session) }).to_string());
+        self.restart(settings);
+    }
+
+    /// Returns the time on the relay's clock.
+    pub fn now(&self) -> SystemTime {
+        match self.backend {
+            Backend::Disk { day, .. } => SystemTime::now() + Duration::from_secs(day.unsigned_abs() * 86_400),
+            _ => SystemTime::now(),
+        }
     }
 
     /// Makes the events from before the previous call expire. The relay notices that a little later.
