@@ -159,6 +159,11 @@ impl ClaimTable {
         regular.chain(restored).map(|(holder, _)| holder)
     }
 
+    /// Returns the client of a session's first claimant, if its claim can be restored.
+    pub(super) fn client_of(&self, session: &str) -> Option<&ClientTag> {
+        self.by_holder.get(&self.holders(session).next()?)?.details.client.as_ref()
+    }
+
     /// Returns the error that a command of the type `kind` would get in a session.
     pub(super) fn refusal(&self, session: &str, kind: &str) -> Option<Code> {
         let mut holders = self.holders(session);

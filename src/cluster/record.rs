@@ -64,6 +64,15 @@ impl ConnKey {
     }
 }
 
+/// The origin of a question.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Asker {
+    /// The key of its principal. 0 stands for the questions that have no note.
+    pub principal: u64,
+    /// The key of the client that claims its session.
+    pub client: Option<String>,
+}
+
 /// A statement by the relay that wrote the record.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -98,10 +107,10 @@ pub(super) enum ClusterNote {
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced {
         after: u64,
-        /// The key of the principal that asks the writer's next question on this topic. `after` is then 0, so that older
+        /// Describes who asks the writer's next question on this topic. `after` is then 0, so that older
         /// relays ignore the note, whereas they would count a note of a new kind as invalid.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        asker: Option<u64>,
+        asker: Option<Asker>,
     },
     /// The relay `instance` has stopped or fallen silent. Its claims end.
     Gone { instance: u64 },

@@ -332,7 +332,8 @@ impl Relay {
     /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's reader.
     fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
         if !self.inflow.had_large() {
-            self.owner.note_time(out.out().now());
+            let clock = out.out();
+            self.owner.note_time(clock.now(), clock.time_of_day());
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
             self.inflow.record_processed(largest);
         }

@@ -26,7 +26,7 @@ use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
 use crate::relay::mail::spare::SpareBatches;
 use crate::relay::questions::QuestionTable;
-use crate::relay::questions::claims::WaitingClaims;
+use crate::relay::questions::claims::UnclaimedSessions;
 use crate::relay::siblings::SiblingTable;
 use budgets::Budgets;
 use owner_status::{CacheAligned, OwnerStatus};
@@ -88,7 +88,7 @@ pub struct Counts {
     /// Indexed by core.
     spare_batches: Box<[SpareBatches]>,
     pub(crate) lapsed_claims: LapsedClaims,
-    pub(crate) waiting_claims: WaitingClaims,
+    pub(crate) unclaimed: UnclaimedSessions,
     pub(crate) siblings: SiblingTable,
 }
 
@@ -134,7 +134,7 @@ impl Shared {
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
                 spare_batches: (0..cores).map(|_| SpareBatches::default()).collect(),
                 lapsed_claims: LapsedClaims::default(),
-                waiting_claims: WaitingClaims::default(),
+                unclaimed: UnclaimedSessions::default(),
                 siblings: SiblingTable::default(),
             }),
             limits,
@@ -143,7 +143,7 @@ impl Shared {
 
     /// Creates an empty table for one owner's open questions.
     pub(crate) fn new_question_table(&self) -> QuestionTable {
-        QuestionTable::new(&self.limits, self.owners.cores(), self.counts.waiting_claims.clone())
+        QuestionTable::new(&self.limits, self.owners.cores(), self.counts.unclaimed.clone())
     }
 
     /// Returns a copy with new settings that shares the same counters.

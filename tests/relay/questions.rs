@@ -137,7 +137,7 @@ fn questions_outlive_the_eviction_of_their_sessions() {
 #[test]
 fn a_search_through_thousands_of_questions_finds_every_match() {
     let relay = start(1);
-    let agent_of = |number: usize| if number % 1500 == 0 { "rare" } else { "common" };
+    let agent_of = |number: usize| if number.is_multiple_of(1500) { "rare" } else { "common" };
     let events: Vec<String> =
         (0..4000).map(|number| ask(&format!("s{number}")).agent(agent_of(number)).build()).collect();
     relay.publish(&events);
@@ -341,4 +341,49 @@ fn the_questions_of_a_snapshot_from_before_the_list_are_found() {
     let last_line = format!("{{\"sessions\":2,\"events\":3,\"crc32\":\"{sum:08x}\"}}\n");
     fs::write(site.directory.join("snapshot"), content + &last_line).unwrap();
     assert_eq!(ids(&site.start(2, |_| {}), &[]), ["open"]);
+}
+
+#[test]
+fn further_sockets_of_an_agent_do_not_take_its_restored_claim() {
+    let relay = start(3);
+    drop(asking_agent(&relay, "s"));
+    wait_until("the agent is gone", || reason(&relay, "s") == "no-route");
+    let mut agent = Ws::hello(&relay, "emitter", "s");
+    wait_until("the claim is restored", || reason(&relay, "s").is_empty());
+    Ws::hello(&relay, "emitter", "s").close();
+    wait_until("the second socket is gone", || relay.count("connections") == 1);
+    let mut third = Ws::hello(&relay, "emitter", "s");
+    third.sync();
+    expect_routed(&mut Ws::hello(&relay, "consumer", "page"), "s", &mut agent);
+}
+
+#[test]
+fn a_call_that_closed_one_moved_question_closes_no_other_after_a_restart() {
+    for restart in [Restart::Snapshot, Restart::History] {
+        let site = Site::new(restart);
+        let relay = site.start(2, |_| {});
+        let moved = |seq, id| event("s", seq).kind("attention.timeout").text("subject", id).agent("codex");
+        publish_each(&relay, &[ask("s"), event("s", 2).kind("attention.requested").id("second")]);
+        publish_each(&relay, &[moved(3, "s"), moved(4, "second"), event("s", 5).kind("tool.requested").id("call")]);
+        site.stop(relay);
+        let relay = site.start(2, |_| {});
+        assert_eq!(ids(&relay, &[]), ["second"], "{restart:?}");
+        publish_each(&relay, &[event("s", 6).kind("tool.completed").text("cause", "call")]);
+        assert_eq!(ids(&relay, &[]), ["second"], "{restart:?}");
+        publish_each(&relay, &[event("s", 7).kind("tool.requested")]);
+        assert_eq!(ids(&relay, &[]), [""; 0]);
+    }
+}
+
+#[test]
+fn a_history_that_imports_a_snapshot_reports_the_questions_whose_events_were_evicted() {
+    for (sessions, incomplete) in [(&["b", "c"][..], Value::Null), (&["a", "b", "c"], json!(true))] {
+        let site = Site::new(Restart::Snapshot);
+        let relay = site.start(2, |_| {});
+        sessions.iter().for_each(|session| publish_each(&relay, &[ask(session)]));
+        site.stop(relay);
+        let relay = site.start(2, |options| _ = options.env("AEP_HISTORY", "on"));
+        assert_eq!(ids(&relay, &[]), ["c", "b"]);
+        assert_eq!(page(&relay, &[])["incomplete"], incomplete);
+    }
 }

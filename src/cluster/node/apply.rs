@@ -90,8 +90,13 @@ impl ClusterNode {
             let applied = match line {
                 RecordLine::Event(_) => line.event(&mut self.parser).map(|event| {
                     match self.view.questions.take_asker(record.instance, stored, &event) {
-                        0 => self.cores.event(event, arrival, None),
-                        asker => self.cores.question(event, arrival, asker),
+                        None => self.cores.event(event, arrival, None),
+                        Some(asker) => {
+                            let session = event.session().unwrap_or_default();
+                            self.cores.question(event, arrival, asker.principal);
+                            let is_held = self.view.claims.holders(session).next().is_some();
+                            self.cores.claim(session, asker.client.as_deref(), is_held);
+                        }
                     }
                 }),
                 RecordLine::Note(note, attachment) => {

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use super::dispatch::CoreDispatch;
 use super::{AfterWrite, ClusterNode};
 use crate::cluster::ClusterContext;
 use crate::cluster::claims::ClaimHolder;
@@ -62,6 +61,7 @@ impl ClusterNode {
             self.context.shared.counts.lapsed_claims.forget(client, session);
         }
         if self.view.claims.begin(holder, session, (members, client.clone()), restored) {
+            self.cores.claim(session, self.view.claims.client_of(session).map(ClientTag::key), true);
             // This relay's cores count their own claims.
             if let Some(client) = client.filter(|_| !restored && holder.0 != self.context.instance) {
                 self.context.shared.counts.siblings.count_claim(&client, None);
@@ -112,23 +112,29 @@ impl ClusterNode {
     }
 
     pub(super) fn on_unclaim(&mut self, holder: ClaimHolder, session: &str, lapsed: bool) {
-        if let Some(client) = self.view.claims.end(holder, session).filter(|_| lapsed) {
-            lapse(&self.context, &mut self.cores, &client, &[session], self.commands.stream_ms());
+        let client = self.view.claims.end(holder, session);
+        self.cores.claim(session, None, self.view.claims.holders(session).next().is_some());
+        if let Some(client) = client.filter(|_| lapsed) {
+            lapse(&self.context, &client, &[session], self.commands.stream_ms());
         }
     }
 
     /// Ends the claims on a relay that has stopped or fallen silent.
     pub(super) fn on_relay_gone(&mut self, instance: u64) {
         let now_ms = self.commands.stream_ms();
-        self.view
-            .claims
-            .end_relay(instance, |client, sessions| lapse(&self.context, &mut self.cores, client, sessions, now_ms));
+        let mut ended = Vec::new();
+        self.view.claims.end_relay(instance, |client, sessions| {
+            ended.extend(sessions.iter().map(|session| Box::<str>::from(*session)));
+            lapse(&self.context, client, sessions, now_ms);
+        });
+        for session in ended {
+            self.cores.claim(&session, None, self.view.claims.holders(&session).next().is_some());
+        }
     }
 }
 
 /// Remembers claims for their client's return, or restores them if it has already reconnected to this relay.
-fn lapse(context: &ClusterContext, cores: &mut CoreDispatch, client: &ClientTag, sessions: &[&str], now_ms: u64) {
-    sessions.iter().for_each(|session| cores.lapsed(session, client));
+fn lapse(context: &ClusterContext, client: &ClientTag, sessions: &[&str], now_ms: u64) {
     if let Some(offer) = context.shared.counts.lapsed_claims.lapse(client, sessions, now_ms) {
         context.post(offer.to.0, RelayNotice::ClaimsLapsed(offer));
     }

@@ -8,8 +8,7 @@ use crate::cluster::ClusterContext;
 use crate::cluster::writer::EventRun;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::Event;
-use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::claim::LapsedClaim;
+use crate::relay::mail::claim::ClaimNews;
 use crate::relay::mail::cluster::{ByteCount, ClusterMail, FeedItem};
 use crate::relay::mail::{OwnedBatch, Receipt, Routed};
 
@@ -67,10 +66,10 @@ impl CoreDispatch {
         }
     }
 
-    /// Tells a session's owner which client has lost its claim, in case the session has a question.
-    pub(super) fn lapsed(&mut self, session: &str, client: &ClientTag) {
-        let claim = LapsedClaim { session: session.into(), client: client.key().into() };
-        self.push(self.context.shared.owners.owner_of(session), FeedItem::Lapsed(Box::new(claim)));
+    /// Tells a session's owner of its latest claimant's key, and whether it is claimed now, in case it has a question.
+    pub(super) fn claim(&mut self, session: &str, client: Option<&str>, is_held: bool) {
+        let news = ClaimNews { session: session.into(), client: client.map(Box::from), is_held };
+        self.push(self.context.shared.owners.owner_of(session), FeedItem::Claim(Box::new(news)));
     }
 
     /// Queues events that this relay published. `arrival` is the first event's number.

@@ -36,8 +36,7 @@ impl ClusterNode {
             }
             if let Some(event) = line.event(&mut self.parser) {
                 catalog.add(&event, arrival);
-                let asker = self.view.questions.take_asker(record.instance, stored, &event);
-                self.view.questions.index(&self.context.shared, &event, arrival, asker);
+                self.view.questions.index(&self.context.shared, record.instance, stored, &event, arrival);
             }
         }
     }

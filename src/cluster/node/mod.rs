@@ -281,7 +281,7 @@ impl ClusterNode {
 
     /// Queues a batch. A claim precedes its event, so a consumer that sees the event can send a command in reply.
     fn publish(&mut self, core: CoreId, owned: OwnedBatch, details: &HashMap<ConnId, ClaimDetails>) {
-        let mut askers = questions::asker_notes(&self.context.shared, &owned).into_iter().peekable();
+        let mut askers = questions::questions_in(&owned).into_iter().peekable();
         let (batch, mut claims, mut start) = (Arc::new(owned.batch), owned.claims.iter().peekable(), 0);
         while start < batch.len() {
             let session = batch.event(start).session();
@@ -292,14 +292,13 @@ impl ClusterNode {
                 };
                 self.change_claim(ConnKey::new(core, claim.conn), session.unwrap_or_default(), change);
             }
-            let topic = session.map_or(RecordTopic::Agents, RecordTopic::session);
-            if let Some((_, note)) = askers.next_if(|(index, _)| *index == start) {
-                self.writer.note(topic, &note, None);
+            if let Some((_, principal)) = askers.next_if(|(index, _)| *index == start) {
+                self.announce_asker(session.unwrap_or_default(), principal);
             }
             let limit = claims.peek().map_or(batch.len(), |claim| claim.event as usize);
             let limit = askers.peek().map_or(limit, |(index, _)| limit.min(*index));
             let end = (start + 1..limit).find(|index| batch.event(*index).session() != session).unwrap_or(limit);
-            self.writer.events(topic, &batch, start..end);
+            self.writer.events(session.map_or(RecordTopic::Agents, RecordTopic::session), &batch, start..end);
             start = end;
         }
     }

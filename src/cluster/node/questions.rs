@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use super::ClusterNode;
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::{ClusterNote, RecordTopic};
+use crate::cluster::record::{Asker, ClusterNote, RecordTopic};
 use crate::engine::service::CoreId;
 use crate::relay::Shared;
 use crate::relay::event::Event;
@@ -17,6 +17,7 @@ use crate::relay::mail::page::{Page, PageRequest};
 use crate::relay::mail::progress::ReplayPhase;
 use crate::relay::mail::{OwnedBatch, history};
 use crate::relay::questions::QuestionTable;
+use crate::relay::questions::claims::SessionClaim;
 use crate::relay::questions::rules::{REQUEST, RESPONSE};
 
 /// What this relay has learned about questions from the stream, and not yet passed to the owners.
@@ -24,8 +25,8 @@ use crate::relay::questions::rules::{REQUEST, RESPONSE};
 pub(super) struct StreamQuestions {
     /// Each owner's table, while old records are indexed.
     tables: Vec<QuestionTable>,
-    /// The key of the principal that asks a relay's next question on a topic.
-    askers: HashMap<(u64, Option<RecordTopic>), u64>,
+    /// Who asks a relay's next question on a topic.
+    askers: HashMap<(u64, Option<RecordTopic>), Asker>,
 }
 
 impl StreamQuestions {
@@ -35,48 +36,59 @@ impl StreamQuestions {
     }
 
     pub(super) fn on_note(&mut self, from: u64, stored: &StoredRecord, note: &ClusterNote) {
-        if let ClusterNote::Announced { asker: Some(asker), .. } = note {
-            self.askers.insert((from, stored.topic), *asker);
+        match note {
+            ClusterNote::Announced { asker: Some(asker), .. } => {
+                _ = self.askers.insert((from, stored.topic), asker.clone())
+            }
+            ClusterNote::Gone { instance } => self.askers.retain(|(relay, _), _| relay != instance),
+            _ => {}
         }
     }
 
-    /// Returns whether a note has named the principal of a question that is still to come.
+    /// Returns whether a note has named the asker of a question that is still to come.
     pub(super) fn expects_question(&self) -> bool {
         !self.askers.is_empty()
     }
 
-    /// Returns the key of the principal that asked, if the event is a question and a note has named one. Otherwise 0.
-    pub(super) fn take_asker(&mut self, from: u64, stored: &StoredRecord, event: &Event<'_>) -> u64 {
+    /// Returns who asked, if the event is a question and a note has said so.
+    pub(super) fn take_asker(&mut self, from: u64, stored: &StoredRecord, event: &Event<'_>) -> Option<Asker> {
         if !self.expects_question() || event.kind() != REQUEST {
-            return 0;
+            return None;
         }
-        self.askers.remove(&(from, stored.topic)).unwrap_or(0)
+        self.askers.remove(&(from, stored.topic))
     }
 
     /// Applies an event that is too old for the owners.
-    pub(super) fn index(&mut self, shared: &Shared, event: &Event<'_>, arrival: u64, asker: u64) {
+    pub(super) fn index(&mut self, shared: &Shared, from: u64, stored: &StoredRecord, event: &Event<'_>, arrival: u64) {
+        let asker = self.take_asker(from, stored, event).unwrap_or_default();
         if let Some(session) = event.session()
             && let Some(table) = self.tables.get_mut(usize::from(shared.owners.owner_of(session).0))
             && table.concerns(session, event)
         {
-            table.apply(event, arrival, asker);
+            table.note_time(stored.time_ms);
+            table.apply(event, arrival, asker.principal);
+            if let Some(client) = &asker.client {
+                table.set_claim(session, SessionClaim::lapsed(client));
+            }
         }
     }
 }
 
-/// Returns the index of each question in a batch, with the note that names its principal. Without scoped tokens there
-/// is only one principal, and so no note.
-pub(super) fn asker_notes(shared: &Shared, owned: &OwnedBatch) -> Vec<(usize, ClusterNote)> {
-    if !shared.principals().is_enabled() {
-        return Vec::new();
-    }
+/// Returns the index of each question in a batch, with the key of its principal.
+pub(super) fn questions_in(owned: &OwnedBatch) -> Vec<(usize, u64)> {
     let questions = owned.batch.events().enumerate().filter(|(_, event)| event.kind() == REQUEST);
-    // The key 0 is left to the questions that have no note.
     let key_at = |index| owned.publisher(index).map_or(0, |publisher| publisher.key()).max(1);
-    questions.map(|(index, _)| (index, ClusterNote::Announced { after: 0, asker: Some(key_at(index)) })).collect()
+    questions.map(|(index, _)| (index, key_at(index))).collect()
 }
 
 impl ClusterNode {
+    /// Writes the note that must precede a question.
+    pub(super) fn announce_asker(&mut self, session: &str, principal: u64) {
+        let client = self.own_claims.client_of(session).or(self.view.claims.client_of(session));
+        let asker = Asker { principal, client: client.map(|client| client.key().to_owned()) };
+        self.writer.note(RecordTopic::session(session), &ClusterNote::Announced { after: 0, asker: Some(asker) }, None);
+    }
+
     /// Sends the owners the tables that indexing has built, if any.
     pub(super) fn hand_over_questions(&mut self) {
         for (owner, table) in (0..).map(CoreId).zip(self.view.questions.tables.drain(..)) {

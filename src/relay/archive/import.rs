@@ -9,7 +9,7 @@ use crate::relay::Relay;
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::imported_range;
 use crate::relay::event::Parser;
-use crate::store::history::{HistoryDatabase, HistoryResult};
+use crate::store::history::{HistoryDatabase, HistoryResult, QuestionChange, QuestionLoss};
 
 /// The events that one commit stores.
 const STEP_EVENTS: usize = 4096;
@@ -69,6 +69,11 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
             processes.into_iter().for_each(|process| database.add_process(timeline::process_row(process, last, true)));
             Ok(())
         })?;
+    }
+    // A request without the evicted events around it would hide their loss from a resume, so it is not stored.
+    if let Some(until_ms) = relays.iter().filter_map(|relay| relay.owner.evicted_questions_until(now_ms)).max() {
+        let loss = QuestionChange::Lost(QuestionLoss { arrival: database.bounds().last, until_ms });
+        database.write(|database| database.change_question(&loss))?;
     }
     database.sync().map(|()| count)
 }

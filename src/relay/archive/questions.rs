@@ -17,6 +17,7 @@ use crate::relay::buffer::Key;
 use crate::relay::event::Parser;
 use crate::relay::filter::Filter;
 use crate::relay::questions::QuestionTable;
+use crate::relay::questions::claims::SessionClaim;
 use crate::relay::questions::rules::{CLOSING_FILTER, REQUEST, STEP_FILTER};
 use crate::relay::replay::store::{ANY_TIME, EventSelection, EventStore, KeyRange, KeyedItem, ReadScope, StoreResult};
 use crate::store::history::{HistoryDatabase, HistoryResult, QuestionLoss, QuestionRow};
@@ -118,7 +119,7 @@ impl<'a> QuestionReader<'a> {
             table.close_before_epoch(session, highest.epoch);
         }
         if let Some(client) = client {
-            table.set_client(session, &client);
+            table.set_claim(session, SessionClaim::lapsed(&client));
         }
         Ok(())
     }
@@ -134,7 +135,7 @@ fn apply_item(item: KeyedItem<'_>, rows: &mut SessionRows, table: &mut QuestionT
             {
                 table.apply(&event, arrival, row.principal);
             } else {
-                table.apply_to_open(&event);
+                table.apply_to_open(&event, false);
             }
         }
         // The row stays, so that every start reports the loss.

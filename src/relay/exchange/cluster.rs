@@ -379,8 +379,8 @@ impl Relay {
                 FeedItem::Events(_) | FeedItem::Progress(_) | FeedItem::Expire(_) if cluster.is_draining => {}
                 FeedItem::Progress(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
                 FeedItem::Expire(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Expire(arrival)),
-                FeedItem::Questions(table) => table.replace(self.owner.questions_mut()),
-                FeedItem::Lapsed(claim) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Lapsed(claim)),
+                FeedItem::Questions(table) => *self.owner.questions_mut() = *table,
+                FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
                 FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
                 FeedItem::Events(batch) => {
                     out.outbox().admitted(ACTIVITY.group, batch.batch.weight());

@@ -68,12 +68,14 @@ pub struct ClaimNote {
     pub begins: Option<(Arc<str>, Control)>,
 }
 
-/// A claim that has ended with its connection, and that its client may get back.
+/// A change to the claims on a session, anywhere in a cluster.
 #[derive(Debug)]
-pub struct LapsedClaim {
+pub struct ClaimNews {
     pub(crate) session: Box<str>,
-    /// The client's key.
-    pub(crate) client: Box<str>,
+    /// The claimant's key, if it has one.
+    pub(crate) client: Option<Box<str>>,
+    /// Whether the session is claimed now.
+    pub(crate) is_held: bool,
 }
 
 /// A connection that claims a session.

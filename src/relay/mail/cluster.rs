@@ -11,7 +11,7 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::claim::LapsedClaim;
+use crate::relay::mail::claim::ClaimNews;
 use crate::relay::mail::page::{CachedSession, PageRequest};
 use crate::relay::mail::{Command, OwnedBatch, Receipt};
 use crate::relay::questions::QuestionTable;
@@ -179,8 +179,8 @@ pub enum FeedItem {
     Expire(u64),
     /// The questions that were open before the first event that this core gets. They replace its own.
     Questions(Box<QuestionTable>),
-    /// A client's claim on a session of this core has ended with its connection.
-    Lapsed(Box<LapsedClaim>),
+    /// A claim on a session of this core has begun or ended.
+    Claim(Box<ClaimNews>),
     /// The stream has a gap: forget all buffered history.
     Clear,
 }

@@ -37,7 +37,7 @@ use crate::relay::error::Code;
 use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
 
-use claim::{ClaimNote, Claimant, LapsedClaim};
+use claim::{ClaimNews, ClaimNote, Claimant};
 use erase::Erasure;
 use list::{Ask, Part};
 use notice::RelayNotice;
@@ -167,8 +167,8 @@ pub enum OwnerInput {
     RestoreClaims(Box<Claimant>, Vec<Arc<str>>),
     /// A client that was silent has its regular claims on these sessions again.
     ResumeClaims(Box<Claimant>, Vec<Arc<str>>),
-    /// In a cluster, a claim on any relay has ended with its connection.
-    Lapsed(Box<LapsedClaim>),
+    /// A claim has begun or ended on a relay of the cluster.
+    ClusterClaim(Box<ClaimNews>),
     /// Claims of a connection end.
     Unclaim {
         /// The connection, on the sender's core.

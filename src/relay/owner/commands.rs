@@ -99,10 +99,6 @@ impl OwnerCommands {
         self.claims.all(session)
     }
 
-    pub(super) fn claims(&self) -> &Claims {
-        &self.claims
-    }
-
     /// Returns the connection that a command of the type `kind` would go to, or the error that it would get.
     pub(super) fn target(&self, session: &str, kind: &str) -> Result<(CoreId, ConnId), (Code, &'static str)> {
         match self.claims.of(session) {

@@ -30,6 +30,7 @@ pub(in crate::relay) use reads::send_page;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::SystemTime;
 
 use crossbeam_channel::Sender;
 
@@ -59,6 +60,7 @@ use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::questions::SweepSchedule;
 use crate::relay::questions::QuestionTable;
+use crate::relay::questions::claims::SessionClaim;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
@@ -128,6 +130,8 @@ pub struct Owner {
     commands: OwnerCommands,
     questions: QuestionTable,
     sweeps: SweepSchedule,
+    /// The time of the current iteration. `None` before the first.
+    time_of_day: Option<SystemTime>,
     interest: Index<CoreId>,
     inputs: VecDeque<(CoreId, OwnerInput)>,
     waiting_bytes: usize,
@@ -164,6 +168,7 @@ impl Owner {
             )),
             questions: shared.new_question_table(),
             sweeps: SweepSchedule::default(),
+            time_of_day: None,
             shared,
             commands: OwnerCommands::new(Arc::clone(&metrics)),
             activity: SessionActivity::default(),
@@ -311,13 +316,15 @@ impl Owner {
                     sessions.iter().for_each(|session| self.commands.begin(sent, session, (*claimant).clone()));
                     sessions.iter().for_each(|session| self.track_claimant(session));
                 }
-                OwnerInput::Lapsed(claim) => {
+                OwnerInput::ClusterClaim(news) => {
                     spent.events += 1;
-                    self.questions.set_client(&claim.session, &claim.client);
+                    let claim = SessionClaim { client: news.client.as_deref(), is_held: news.is_held };
+                    self.questions.set_claim(&news.session, claim);
                 }
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
                     self.commands.unclaim((from, conn), &sessions);
+                    sessions.iter().for_each(|session| self.track_claimant(session));
                 }
             }
         }
@@ -328,7 +335,7 @@ impl Owner {
     fn continue_batch(&mut self, sent: &mut RelayMailQueue, mut current: BatchInProgress, spent: &mut OwnerWork) {
         let begun = current.next;
         let step = self.admit(sent, &mut current);
-        spent.events += current.next - begun;
+        spent.events += current.next - begun + self.questions.take_work();
         match step {
             OwnerStep::Blocked => self.current = Some(current),
             OwnerStep::Done => {
@@ -509,9 +516,11 @@ impl Owner {
         self.shared.publish_oldest(self.core, self.directory.oldest().map(|(tick, _)| tick));
     }
 
-    /// Notes the time before [`Owner::run`], to tell later which sessions were written recently.
+    /// Notes the time before [`Owner::run`], to tell later which sessions were written recently and which questions have
+    /// expired.
     #[inline]
-    pub(crate) fn note_time(&mut self, now: Now) {
+    pub(crate) fn note_time(&mut self, now: Now, time_of_day: SystemTime) {
+        self.time_of_day = Some(time_of_day);
         self.activity.sample(now, || self.directory.newest().next().map_or(0, |(tick, ..)| tick));
     }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::Owner;
-use super::claims::Claimants;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::Outbox;
@@ -13,6 +12,8 @@ use crate::protocol::moment::milliseconds;
 use crate::relay::event::Event;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::questions::QuestionTable;
+use crate::relay::questions::claims::SessionClaim;
+use crate::relay::questions::rules::Question;
 
 /// The shortest time between two sweeps, each of which visits all questions.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,6 +36,9 @@ impl Owner {
     /// Applies the event that has just been buffered. `publisher` is the key of its principal.
     #[inline(never)]
     pub(super) fn track_question(&mut self, session: &str, event: &Event<'_>, publisher: u64) {
+        if let Some(time) = self.time_of_day {
+            self.questions.note_time(milliseconds(time));
+        }
         self.questions.apply(event, self.arrival, publisher);
         // A request can arrive after the first event of a later epoch.
         if let Some(highest) = self.directory.find_kept(session).and_then(|kept| kept.marks().highest_admitted()) {
@@ -42,14 +46,25 @@ impl Owner {
         }
     }
 
-    /// Remembers a session's claimant for as long as the session has questions.
+    /// Tells the table about a session's claimants. In a cluster, the cluster thread does that instead.
     #[inline(never)]
     pub(super) fn track_claimant(&mut self, session: &str) {
-        if let Claimants::Only(claimant) = self.commands.claims().of(session)
-            && let Some(client) = claimant.control.client()
-        {
-            self.questions.set_client(session, client);
+        if self.cluster.is_none() {
+            let claimants = self.commands.claimants(session);
+            let client = claimants.last().and_then(|newest| newest.control.client());
+            self.questions.set_claim(session, SessionClaim { client, is_held: !claimants.is_empty() });
         }
+    }
+
+    /// Returns until when the list would be incomplete without the questions whose events the buffers have evicted.
+    pub(in crate::relay) fn evicted_questions_until(&self, now_ms: u64) -> Option<u64> {
+        let is_evicted = |(arrival, question): &(u64, &Question)| {
+            let session = self.directory.session(question.request().session().unwrap_or_default());
+            let first = session.and_then(|id| self.directory.buffer(id)?.first_arrival());
+            first.is_none_or(|first| first > *arrival)
+        };
+        let evicted = self.questions.before(u64::MAX).filter(is_evicted);
+        evicted.map(|(_, question)| question.missed_until(Some(now_ms))).max()
     }
 
     /// Returns when [`Owner::maintain_questions`] is next due.
@@ -92,8 +107,8 @@ impl Owner {
         if dropped > 0 && self.sweeps.overflow_log.record(now).is_some() {
             warn!(
                 dropped,
-                "a principal or a session has too many open questions, so /questions omits its oldest; end the \
-                 abandoned sessions, or raise AEP_BUFFER_BYTES"
+                "a principal or a session has too many open questions, so /questions omits its oldest; to prevent \
+                 that, give questions an expires_at or raise AEP_BUFFER_BYTES"
             );
         }
     }

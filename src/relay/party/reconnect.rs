@@ -22,9 +22,9 @@ impl Relay {
         let now_ms = milliseconds(out.time_of_day());
         let (earlier, mut sessions) = self.shared.counts.lapsed_claims.connect(client, (self.core, conn), now_ms);
         self.sent.extend(earlier.map(|(core, conn)| (core, RelayNotice::Probe(conn).into())));
-        // An earlier connection still has these claims, and passes them on when it ends.
+        // An earlier connection has been given these claims, although their owners may not know that yet.
         if earlier.is_none() {
-            sessions.extend(self.shared.counts.waiting_claims.sessions_of(client.key()));
+            sessions.extend(self.shared.counts.unclaimed.of(client.key()));
         }
         self.announce_client(client);
         self.restore_claims(conn, sessions);

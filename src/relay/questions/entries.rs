@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::claims::{WaitingClaim, WaitingClaims};
+use super::claims::{SessionClaim, UnclaimedEntry, UnclaimedSessions};
 use super::rules::Question;
 use crate::base::buckets::shrink;
 use crate::base::footprint;
@@ -19,12 +19,16 @@ const BUCKET_BITS: u32 = 12;
 struct WaitingSession {
     /// The arrival numbers of its questions, in ascending order.
     arrivals: Vec<u64>,
-    claim: Option<WaitingClaim>,
+    /// The key of the client that claimed it last.
+    client: Option<Arc<str>>,
+    unclaimed: Option<UnclaimedEntry>,
 }
 
 #[derive(Debug, Default)]
 struct PrincipalShare {
     arrivals: BTreeSet<u64>,
+    /// The deadline and the arrival number of each question that expires.
+    deadlines: BTreeSet<(u64, u64)>,
     bytes: usize,
 }
 
@@ -64,22 +68,32 @@ impl QuestionEntries {
         self.shares.get(&publisher).map_or(0, |share| share.bytes)
     }
 
-    pub(super) fn oldest_of(&self, publisher: u64) -> Option<u64> {
-        self.shares.get(&publisher)?.arrivals.first().copied()
+    /// Returns the question that a principal loses first: one that has expired, or else its oldest.
+    pub(super) fn first_to_drop(&self, publisher: u64, now_ms: u64) -> Option<u64> {
+        let share = self.shares.get(&publisher)?;
+        let expired = share.deadlines.first().filter(|(deadline, _)| *deadline <= now_ms);
+        expired.map(|(_, arrival)| arrival).or(share.arrivals.first()).copied()
     }
 
     /// Returns the key of the client that last claimed a session with questions.
     pub(super) fn client_of(&self, session: &str) -> Option<&Arc<str>> {
-        self.sessions.get(session)?.claim.as_ref().map(WaitingClaim::client)
+        self.sessions.get(session)?.client.as_ref()
     }
 
-    /// Records the client that claims a session, if that has questions.
-    pub(super) fn set_client(&mut self, session: &str, client: &str, claims: &WaitingClaims) {
-        let Some(name) = self.sessions.get_key_value(session).map(|(name, _)| Arc::clone(name)) else { return };
-        let waiting = self.sessions.entry(Arc::clone(&name)).or_default();
-        if waiting.claim.as_ref().is_none_or(|claim| **claim.client() != *client) {
-            waiting.claim = Some(claims.add(client, &name));
-        }
+    /// Updates the claim on a session, if that has questions. Returns its client's key if that has changed.
+    pub(super) fn set_claim(
+        &mut self,
+        session: &str,
+        claim: SessionClaim<'_>,
+        list: &UnclaimedSessions,
+    ) -> Option<Arc<str>> {
+        let waiting = self.sessions.get_mut(session)?;
+        let new = claim.client.filter(|client| waiting.client.as_deref() != Some(client)).map(Arc::from);
+        waiting.client = new.clone().or(waiting.client.take());
+        // The earlier entry must go first, because it may equal the next.
+        waiting.unclaimed = None;
+        waiting.unclaimed = waiting.client.as_ref().filter(|_| !claim.is_held).map(|client| list.add(client, session));
+        new
     }
 
     /// Records when a question was first found to have expired.
@@ -102,8 +116,14 @@ impl QuestionEntries {
         }
         let share = self.shares.entry(question.publisher).or_default();
         share.arrivals.insert(arrival);
+        let deadline = question.deadline_ms;
         let added = bytes_of(&question);
-        let replaced = self.by_arrival.insert(arrival, question).as_ref().map_or(0, bytes_of);
+        let earlier = self.by_arrival.insert(arrival, question);
+        if let Some(deadline) = earlier.as_ref().and_then(|earlier| earlier.deadline_ms) {
+            share.deadlines.remove(&(deadline, arrival));
+        }
+        share.deadlines.extend(deadline.map(|deadline| (deadline, arrival)));
+        let replaced = earlier.as_ref().map_or(0, bytes_of);
         share.bytes = share.bytes + added - replaced;
         self.bytes = self.bytes + added - replaced;
     }
@@ -115,6 +135,7 @@ impl QuestionEntries {
         let share = self.shares.get_mut(&question.publisher)?;
         share.bytes -= bytes;
         share.arrivals.remove(&arrival);
+        share.deadlines.remove(&(question.deadline_ms.unwrap_or(0), arrival));
         if share.arrivals.is_empty() {
             self.shares.remove(&question.publisher);
             shrink(&mut self.shares);
@@ -133,7 +154,8 @@ impl QuestionEntries {
 
 /// Returns the memory that a question takes in the table.
 pub(super) fn bytes_of(question: &Question) -> usize {
-    ENTRY_BYTES + question.events.weight() + footprint::text(question.request().session().map_or(0, str::len))
+    let name = footprint::text(question.request().session().map_or(0, str::len));
+    ENTRY_BYTES + question.events.weight() + question.prompt_start.len() + 2 * name
 }
 
 /// Hashes a name's length and both of its ends. A collision costs only a lookup, so the hash needs no key.

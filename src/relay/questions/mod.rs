@@ -21,10 +21,10 @@ use crate::limits::Limits;
 use crate::relay::capture::{self, Lowered};
 use crate::relay::event::{Batch, Capture, Event, Fingerprinter, Parser};
 use crate::store::history::{QuestionChange, QuestionLoss};
-use claims::WaitingClaims;
+use claims::{SessionClaim, UnclaimedSessions};
 use endings::RecentEndings;
 use entries::{QuestionEntries, bytes_of};
-use rules::{EventEffect, EventRole, Question, QuestionStage};
+use rules::{EventEffect, EventRole, LOSS_MS, Question, QuestionStage};
 
 /// The tables of all owners together have `AEP_BUFFER_BYTES` divided by this.
 const BUFFER_SHARE: usize = 32;
@@ -33,10 +33,10 @@ const TABLE_BYTES_MIN: usize = 128 << 10;
 const EVENT_SHARE: usize = 4;
 /// Maximum questions of one session, which limits the work for each of its events. Above it, the oldest is dropped.
 const SESSION_QUESTIONS_MAX: usize = 200;
+/// Checking an event against this many questions takes about as long as buffering one.
+const CHECKS_PER_EVENT: usize = 8;
 /// How long an expired question is kept out of sight, because its timeout may still move it to the terminal.
 const EXPIRED_MS: u64 = 60 * 60 * 1000;
-/// The longest time for which an overflow is reported.
-const LOSS_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// The result of [`QuestionTable::sweep`].
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -53,8 +53,12 @@ pub(crate) struct QuestionSummary {
 pub struct QuestionTable {
     entries: QuestionEntries,
     endings: RecentEndings,
-    claims: WaitingClaims,
+    unclaimed: UnclaimedSessions,
     bytes_max: usize,
+    /// The latest known time of day. `None` while the table is restored, before the relay runs.
+    now_ms: Option<u64>,
+    /// The questions that events were checked against since [`QuestionTable::take_work`].
+    checks: usize,
     loss: QuestionLoss,
     /// The open questions that were dropped since [`QuestionTable::take_dropped`].
     dropped: u64,
@@ -64,15 +68,17 @@ pub struct QuestionTable {
 }
 
 impl QuestionTable {
-    pub(crate) fn new(limits: &Limits, cores: usize, claims: WaitingClaims) -> Self {
+    pub(crate) fn new(limits: &Limits, cores: usize, unclaimed: UnclaimedSessions) -> Self {
         Self {
             entries: QuestionEntries::default(),
             endings: RecentEndings::default(),
-            claims,
+            unclaimed,
+            now_ms: None,
+            checks: 0,
             bytes_max: (limits.replay_bytes_max / BUFFER_SHARE / cores).max(TABLE_BYTES_MIN),
             loss: QuestionLoss::default(),
             dropped: 0,
-            is_changed: false,
+            is_changed: true,
             journal: None,
         }
     }
@@ -83,9 +89,20 @@ impl QuestionTable {
         EventRole::of(event) != EventRole::Other || self.entries.may_have(session)
     }
 
+    /// Sets the time of day for the events that follow.
+    pub(crate) fn note_time(&mut self, now_ms: u64) {
+        self.now_ms = Some(now_ms);
+    }
+
+    /// Returns the work of applying events since the last call, counted in events.
+    #[inline]
+    pub(crate) fn take_work(&mut self) -> usize {
+        std::mem::take(&mut self.checks) / CHECKS_PER_EVENT
+    }
+
     /// Applies an event that the principal with the key `publisher` has published.
     pub(crate) fn apply(&mut self, event: &Event<'_>, arrival: u64, publisher: u64) {
-        let is_update = self.apply_to_open(event);
+        let is_update = self.apply_to_open(event, true);
         if EventRole::of(event) != EventRole::Request {
             return;
         }
@@ -99,7 +116,7 @@ impl QuestionTable {
         let arrival = self.vacant_arrival(arrival);
         self.admit(arrival, question);
         if self.entries.of_session(session).nth(SESSION_QUESTIONS_MAX).is_some() {
-            let oldest = self.entries.of_session(session).min_by_key(|(_, open)| open.expired_ms.is_none());
+            let oldest = self.entries.of_session(session).min_by_key(|(_, open)| !self.has_expired(open));
             oldest.map(|(arrival, _)| arrival).into_iter().for_each(|arrival| self.evict(arrival));
         }
         if let Some(client) = self.entries.client_of(session).cloned() {
@@ -108,12 +125,17 @@ impl QuestionTable {
     }
 
     /// Applies an event to the questions that are already open. Returns whether it has become an update of one.
-    pub(crate) fn apply_to_open(&mut self, event: &Event<'_>) -> bool {
+    ///
+    /// `is_new` is false if the event is applied again, to only those questions that it has left open. A tool call that
+    /// closes one of several questions then closes none.
+    pub(crate) fn apply_to_open(&mut self, event: &Event<'_>, is_new: bool) -> bool {
         let Some(session) = event.session().filter(|_| event.position().is_some()) else { return false };
         let role = EventRole::of(event);
+        let is_for_terminal = rules::is_for_terminal(event);
         self.endings.record(event, role);
-        let effects = self.entries.of_session(session).map(|(arrival, open)| (arrival, open.effect_of(event, role)));
-        let effects: Vec<_> = effects.filter(|(_, effect)| *effect != EventEffect::None).collect();
+        let effect_on = |(arrival, open): (u64, &Question)| (arrival, open.effect_of(event, role, is_for_terminal));
+        let effects: Vec<_> = self.entries.of_session(session).map(effect_on).collect();
+        self.checks += effects.len();
         let mut is_update = false;
         let mut candidates = Vec::new();
         for (arrival, effect) in effects {
@@ -121,13 +143,15 @@ impl QuestionTable {
                 EventEffect::None => {}
                 EventEffect::Closes => self.close(arrival),
                 EventEffect::MayClose => candidates.push(arrival),
+                // A request announces only one question.
+                EventEffect::Updates(QuestionStage::Terminal) if is_update => {}
                 EventEffect::Updates(stage) => {
                     self.update(arrival, event, stage);
                     is_update = true;
                 }
             }
         }
-        if !candidates.is_empty() && self.endings.spend_call(event) {
+        if !candidates.is_empty() && self.endings.spend_call(event) && is_new {
             self.close_likeliest(&candidates, event);
         }
         is_update
@@ -135,9 +159,8 @@ impl QuestionTable {
 
     /// Closes the oldest of the candidates that fit a tool call best.
     fn close_likeliest(&mut self, candidates: &[u64], call: &Event<'_>) {
-        let argument = rules::main_argument(call);
-        let likeness =
-            |arrival: &&u64| self.entries.all().get(arrival).map(|open| open.likeness(call, argument.as_deref()));
+        let quotations = rules::quotations(call);
+        let likeness = |arrival: &&u64| self.entries.all().get(arrival).map(|open| open.likeness(call, &quotations));
         if let Some(arrival) = candidates.iter().rev().max_by_key(likeness) {
             self.close(*arrival);
         }
@@ -146,7 +169,8 @@ impl QuestionTable {
     fn update(&mut self, arrival: u64, event: &Event<'_>, stage: QuestionStage) {
         let Some(earlier) = self.entries.all().get(&arrival) else { return };
         let events = earlier.events.clone();
-        let mut question = Question { events, stage, deadline_ms: None, expired_ms: None, ..*earlier };
+        let prompt_start = rules::prompt_start(&earlier.request());
+        let mut question = Question { events, stage, deadline_ms: None, expired_ms: None, prompt_start, ..*earlier };
         self.add_event(&mut question, event);
         self.admit(arrival, question);
     }
@@ -170,7 +194,9 @@ impl QuestionTable {
     fn limit_of(&self, publisher: u64) -> usize {
         let own = self.entries.bytes_of(publisher);
         let others = self.entries.bytes() - own;
-        own.max(self.bytes_max.saturating_sub(others) / 2)
+        let left = self.bytes_max.saturating_sub(others);
+        // A restore does not repeat the order in which the principals asked. Any of them may have been the first.
+        own.max(if self.now_ms.is_some() { left / 2 } else { left.min(self.bytes_max / 2) })
     }
 
     /// Returns the first unused number from `arrival` on. In an old snapshot, different owners used the same numbers.
@@ -178,7 +204,7 @@ impl QuestionTable {
         (arrival..u64::MAX).find(|number| !self.entries.all().contains_key(number)).unwrap_or(arrival)
     }
 
-    /// Stores a question, and then drops its principal's oldest questions until that is within its limit.
+    /// Stores a question, and then drops its principal's expired and oldest questions until that is within its limit.
     fn admit(&mut self, arrival: u64, question: Question) {
         let publisher = question.publisher;
         let limit = self.limit_of(publisher);
@@ -189,16 +215,20 @@ impl QuestionTable {
             self.evict(arrival);
         }
         while self.entries.bytes_of(publisher) > limit
-            && let Some(oldest) = self.entries.oldest_of(publisher)
+            && let Some(next) = self.entries.first_to_drop(publisher, self.now_ms.unwrap_or(0))
         {
-            self.evict(oldest);
+            self.evict(next);
         }
+    }
+
+    fn has_expired(&self, question: &Question) -> bool {
+        self.now_ms.is_some_and(|now_ms| question.has_expired(now_ms))
     }
 
     /// Drops a question for lack of capacity.
     fn evict(&mut self, arrival: u64) {
-        if let Some(question) = self.entries.all().get(&arrival).filter(|question| question.expired_ms.is_none()) {
-            self.restore_loss(QuestionLoss { arrival, until_ms: question.deadline_ms.unwrap_or(u64::MAX) });
+        if let Some(question) = self.entries.all().get(&arrival).filter(|question| !self.has_expired(question)) {
+            self.restore_loss(QuestionLoss { arrival, until_ms: question.missed_until(self.now_ms) });
             self.dropped += 1;
             self.record(QuestionChange::Lost(self.loss));
         }
@@ -238,15 +268,12 @@ impl QuestionTable {
         had_questions
     }
 
-    /// Records the key of the client that claims a session, if that has questions.
-    pub(crate) fn set_client(&mut self, session: &str, client: &str) {
-        if self.entries.client_of(session).is_some_and(|known| **known == *client) {
-            return;
-        }
-        self.entries.set_client(session, client, &self.claims);
+    /// Updates the claim on a session, if that has questions.
+    pub(crate) fn set_claim(&mut self, session: &str, claim: SessionClaim<'_>) {
+        let Some(client) = self.entries.set_claim(session, claim, &self.unclaimed) else { return };
         let arrivals: Vec<u64> = self.entries.of_session(session).map(|(arrival, _)| arrival).collect();
         for arrival in arrivals {
-            self.record(QuestionChange::Claimed(arrival, Arc::from(client)));
+            self.record(QuestionChange::Claimed(arrival, Arc::clone(&client)));
         }
     }
 
@@ -311,12 +338,6 @@ impl QuestionTable {
     /// Returns how many open questions were dropped since the last call.
     pub(crate) fn take_dropped(&mut self) -> u64 {
         std::mem::take(&mut self.dropped)
-    }
-
-    /// Takes the place of `earlier`, whose questions belong to events that are gone.
-    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only a cluster replaces a table"))]
-    pub(crate) fn replace(self, earlier: &mut Self) {
-        *earlier = Self { is_changed: true, ..self };
     }
 
     fn record(&mut self, change: QuestionChange) {

@@ -18,13 +18,16 @@ pub(crate) const CLOSING_FILTER: &str =
 /// Like [`CLOSING_FILTER`], but also for a question at the stage [`QuestionStage::Moved`].
 pub(crate) const STEP_FILTER: &str = r#"{"type":["attention.*","run.*","session.*","tool.*","delegation.*"]}"#;
 
+/// The longest time for which a list is reported as incomplete.
+pub(super) const LOSS_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
 /// These agents ask in their terminal after a timeout, even if the event does not say so.
 const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];
 /// The arguments by which a prompt quotes a tool call, the most specific first.
 const MAIN_ARGUMENTS: [&str; 9] =
     ["command", "cmd", "file_path", "notebook_path", "pattern", "path", "url", "query", "description"];
-/// A larger request is not searched for the call that it quotes.
-const SEARCHED_BYTES_MAX: usize = 64 << 10;
+/// Only this much of a prompt is searched for the call that it quotes, and only for half as much of the argument.
+const SEARCHED_BYTES: usize = 512;
 
 /// The part that an event plays for questions, according to its type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +89,8 @@ pub(crate) struct Question {
     pub(super) deadline_ms: Option<u64>,
     /// When the table first found the deadline passed.
     pub(super) expired_ms: Option<u64>,
+    /// The start of the prompt and a line break, once the question has moved.
+    pub(super) prompt_start: Box<str>,
     /// Whether the request's payload was left out because of its size.
     pub(super) is_truncated: bool,
 }
@@ -101,6 +106,7 @@ impl Question {
             asked_ms: request.time_ms(),
             deadline_ms: expiry.and_then(|text| timestamp::latest_unix_ms(&text)).map(|ms| ms.max(0).unsigned_abs()),
             expired_ms: None,
+            prompt_start: Box::default(),
             is_truncated: false,
         }
     }
@@ -130,6 +136,11 @@ impl Question {
         self.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms)
     }
 
+    /// Returns until when a list is incomplete if it loses the question at `now_ms`.
+    pub(crate) fn missed_until(&self, now_ms: Option<u64>) -> u64 {
+        self.deadline_ms.into_iter().chain(now_ms.map(|now_ms| now_ms + LOSS_MS)).min().unwrap_or(u64::MAX)
+    }
+
     pub(super) fn epoch(&self) -> u64 {
         self.request().epoch()
     }
@@ -139,8 +150,8 @@ impl Question {
         self.events.events().any(|event| event.id() == id)
     }
 
-    /// Returns what an event of the question's session does to it.
-    pub(super) fn effect_of(&self, event: &Event<'_>, role: EventRole) -> EventEffect {
+    /// Returns what an event of the question's session does to it. `is_for_terminal` is the result of that function.
+    pub(super) fn effect_of(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
         let request = self.request();
         if event.epoch() > request.epoch() {
             return EventEffect::Closes;
@@ -149,33 +160,21 @@ impl Question {
         match role {
             EventRole::SessionEnd if follows => EventEffect::Closes,
             EventRole::RunEnd if follows && run_of(event) == run_of(&request) => EventEffect::Closes,
-            EventRole::Outcome if named_ids(event).any(|id| self.has_event(id)) => self.effect_of_outcome(event),
-            EventRole::Request if self.is_announced_by(event) => EventEffect::Updates(QuestionStage::Terminal),
+            EventRole::Outcome if !named_ids(event).any(|id| self.has_event(id)) => EventEffect::None,
+            EventRole::Outcome if !is_for_terminal => EventEffect::Closes,
+            EventRole::Outcome if self.moved_at().is_none() => EventEffect::Updates(QuestionStage::Moved),
+            EventRole::Request if is_for_terminal && self.is_announced_by(event) => {
+                EventEffect::Updates(QuestionStage::Terminal)
+            }
             EventRole::Other if self.stage == QuestionStage::Moved => self.effect_of_step(event),
             _ => EventEffect::None,
-        }
-    }
-
-    fn effect_of_outcome(&self, outcome: &Event<'_>) -> EventEffect {
-        let moves = match outcome.kind() {
-            "attention.answered" => false,
-            "attention.timeout" if TERMINAL_AGENTS.contains(&outcome.agent()) => true,
-            _ => excludes_relay(outcome),
-        };
-        match moves {
-            false => EventEffect::Closes,
-            true if self.updates().next().is_some() => EventEffect::None,
-            true => EventEffect::Updates(QuestionStage::Moved),
         }
     }
 
     /// Returns whether a request only announces this question's prompt in the terminal, as Claude Code's does.
     fn is_announced_by(&self, request: &Event<'_>) -> bool {
         let next = self.moved_at().map(|moved| Position { seq: moved.seq + 1, ..moved });
-        self.stage == QuestionStage::Moved
-            && request.position() == next
-            && given(request, Attribute::Subject).is_none()
-            && excludes_relay(request)
+        self.stage == QuestionStage::Moved && request.position() == next && given(request, Attribute::Subject).is_none()
     }
 
     fn moved_at(&self) -> Option<Position> {
@@ -201,27 +200,41 @@ impl Question {
         if is_tool && given(&request, Attribute::Cause).is_none() { EventEffect::MayClose } else { EventEffect::Closes }
     }
 
-    /// Ranks how well the request fits a tool call: first by how it quotes `argument`, and then by the tool's name.
-    pub(super) fn likeness(&self, call: &Event<'_>, argument: Option<&str>) -> (u8, bool) {
-        let request = self.request();
-        let is_small = request.raw().len() <= SEARCHED_BYTES_MAX;
-        let prompt = if is_small { data_member(&request, "prompt").and_then(Value::string) } else { None };
-        let quoting = prompt.zip(argument).map_or(0, |(prompt, argument)| {
-            let prompt = format!("{prompt}\n");
-            let quotations = [argument.to_owned(), format!("— {argument} ("), format!("— {argument}\n")];
-            quotations.iter().rposition(|quotation| prompt.contains(quotation)).map_or(0, |index| index as u8 + 1)
-        });
-        (quoting, request.attribute(Attribute::Subject) == call.attribute(Attribute::Subject))
+    /// Ranks how well the request fits a tool call: first by which of its [`quotations`] the prompt has, and then by
+    /// the tool's name.
+    pub(super) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> (Option<usize>, bool) {
+        let quoting = quotations.iter().rposition(|quotation| self.prompt_start.contains(quotation));
+        (quoting, self.request().attribute(Attribute::Subject) == call.attribute(Attribute::Subject))
     }
 }
 
-/// Returns the argument by which a prompt would quote a tool call.
-pub(super) fn main_argument(call: &Event<'_>) -> Option<String> {
+/// Returns the value of [`Question::prompt_start`] for a request.
+pub(super) fn prompt_start(request: &Event<'_>) -> Box<str> {
+    let prompt = data_member(request, "prompt").and_then(Value::string).unwrap_or_default();
+    format!("{}\n", &prompt[..prompt.floor_char_boundary(SEARCHED_BYTES)]).into()
+}
+
+/// Returns the texts by which a prompt may quote a tool call, the most certain last.
+pub(super) fn quotations(call: &Event<'_>) -> Vec<String> {
+    let Some(argument) = main_argument(call).filter(|argument| !argument.is_empty()) else { return Vec::new() };
+    let start = &argument[..argument.floor_char_boundary(SEARCHED_BYTES / 2)];
+    vec![start.to_owned(), format!("— {start} ("), format!("— {start}\n")]
+}
+
+fn main_argument(call: &Event<'_>) -> Option<String> {
     let arguments = data_member(call, "args").or_else(|| data_member(call, "args_redacted"))?;
     let main = MAIN_ARGUMENTS.iter().find_map(|name| arguments.present(name)).unwrap_or(arguments);
     let words = || main.elements().map(Value::string).collect::<Option<Vec<_>>>().map(|words| words.join(" "));
-    let text = if main.kind == Kind::Array { words() } else { main.string().map(String::from) };
-    text.filter(|text| (1..=SEARCHED_BYTES_MAX).contains(&text.len()))
+    if main.kind == Kind::Array { words() } else { main.string().map(String::from) }
+}
+
+/// Returns whether an event says that the agent asks in its terminal from now on.
+pub(super) fn is_for_terminal(event: &Event<'_>) -> bool {
+    match event.kind() {
+        "attention.timeout" if TERMINAL_AGENTS.contains(&event.agent()) => true,
+        "attention.timeout" | "attention.resolved" | REQUEST => excludes_relay(event),
+        _ => false,
+    }
 }
 
 /// Returns the ids by which an outcome can name its question.

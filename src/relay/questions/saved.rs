@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::QuestionTable;
-use super::rules::{Question, QuestionStage};
+use super::claims::SessionClaim;
+use super::rules::{Question, QuestionStage, prompt_start};
 use crate::relay::event::{Batch, Parser};
 use crate::store::history::QuestionLoss;
 
@@ -52,7 +53,7 @@ impl SavedQuestions {
             let Some(table) = tables.get_mut(owner_of(&session)) else { continue };
             table.admit(table.vacant_arrival(saved.arrival), question);
             if let Some(client) = &saved.client {
-                table.set_client(&session, client);
+                table.set_claim(&session, SessionClaim::lapsed(client));
             }
         }
     }
@@ -64,11 +65,12 @@ impl SavedQuestion {
         for text in &self.events {
             events.push(parser.parse(text.as_bytes()).ok().filter(|event| event.position().is_some())?);
         }
-        let asked_ms = events.events().next()?.time_ms();
+        let request = events.events().next()?;
+        let prompt_start = if events.len() > 1 { prompt_start(&request) } else { Box::default() };
         let Self { stage, publisher, deadline_ms, is_truncated, .. } = *self;
         // A clone has no spare capacity.
         let events = events.clone();
-        Some(Question { events, stage, publisher, asked_ms, deadline_ms, expired_ms: None, is_truncated })
+        Some(Question { events, stage, deadline_ms, prompt_start, is_truncated, ..Question::of(&request, publisher) })
     }
 }
 

@@ -18,7 +18,9 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let limits = Limits { replay_bytes_max: 0, ..Limits::default() };
-        Self { table: QuestionTable::new(&limits, 1, WaitingClaims::default()), arrival: 0 }
+        let mut table = QuestionTable::new(&limits, 1, UnclaimedSessions::default());
+        table.note_time(NOW);
+        Self { table, arrival: 0 }
     }
 
     /// Applies events to the session `s`.
@@ -237,15 +239,50 @@ fn an_erased_session_can_ask_the_same_question_again() {
 }
 
 #[test]
-fn a_claim_is_remembered_only_while_its_session_has_a_question() {
+fn expired_questions_are_dropped_before_an_older_open_one() {
     let mut fixture = Fixture::with(&[ASK]);
-    let claims = fixture.table.claims.clone();
-    fixture.table.set_client("s", "first");
-    fixture.table.set_client("quiet", "first");
+    let expired = r#""type":"attention.requested","data":{"expires_at":"2025-01-01T00:00:00Z"}"#;
+    (0..300).for_each(|number| fixture.apply(&format!("s{number}"), 0, expired));
+    assert_eq!((fixture.open(), fixture.table.is_incomplete(NOW)), (vec!["q".to_owned()], false));
+}
+
+#[test]
+fn a_restore_keeps_what_the_principals_held_in_any_order() {
+    let mut fixture = Fixture::new();
+    fixture.flood(1, 200);
+    fixture.flood(2, 200);
+    let counts = [1, 2].map(|publisher| fixture.count_of(publisher));
+    let mut restored = Fixture::new();
+    restored.table.now_ms = None;
+    restored.arrival = 100;
+    restored.flood(2, counts[1]);
+    restored.flood(1, counts[0]);
+    assert_eq!([1, 2].map(|publisher| restored.count_of(publisher)), counts);
+}
+
+#[test]
+fn checking_an_event_against_many_questions_counts_as_work() {
+    let mut fixture = Fixture::new();
+    (0..16).for_each(|number| fixture.apply("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#)));
+    fixture.table.take_work();
+    fixture.apply("s", 0, r#""type":"progress.status""#);
+    assert_eq!(fixture.table.take_work(), 16 / CHECKS_PER_EVENT);
+}
+
+#[test]
+fn a_session_waits_for_its_last_client_only_while_it_has_a_question_and_no_claimant() {
+    let mut fixture = Fixture::with(&[ASK]);
+    let list = fixture.table.unclaimed.clone();
+    fixture.table.set_claim("s", SessionClaim { client: Some("first"), is_held: true });
+    fixture.table.set_claim("quiet", SessionClaim::lapsed("first"));
+    assert_eq!(list.of("first"), []);
+    for _repeated in 0..2 {
+        fixture.table.set_claim("s", SessionClaim { client: None, is_held: false });
+    }
     fixture.apply("s", 0, MOVE);
-    assert_eq!(claims.sessions_of("first"), ["s".into()]);
-    fixture.table.set_client("s", "second");
-    assert_eq!((claims.sessions_of("first"), claims.sessions_of("second")), (vec![], vec!["s".into()]));
+    assert_eq!(list.of("first"), ["s".into()]);
+    fixture.table.set_claim("s", SessionClaim::lapsed("second"));
+    assert_eq!((list.of("first"), list.of("second")), (vec![], vec!["s".into()]));
     assert!(fixture.table.erase("s"));
-    assert_eq!(claims.sessions_of("second"), []);
+    assert_eq!(list.of("second"), []);
 }
