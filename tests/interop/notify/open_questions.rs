@@ -176,15 +176,28 @@ fn a_message_is_cleared_if_its_answer_was_lost_in_a_gap() {
 }
 
 #[test]
+fn a_relay_that_has_lost_its_events_closes_no_question() {
+    let mut scene = Scene::new();
+    scene.save_unsent_question("unsent");
+    scene.replace_relay(&[]);
+    scene.publish_and_evict(question("missed", 0));
+    let _notify = scene.start_webhook_notify();
+    assert_eq!(scene.posted_ids(), ["unsent-0", "missed-0"]);
+}
+
+#[test]
 fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
     let mut scene = Scene::new();
-    let _notify = scene.start_notify(&["--format=json", "--after=0"]);
+    let notify = scene.start_webhook_notify();
     let [reported, refused] = [question("reported", 0), question("refused", 0)];
     scene.relay.publish(&[&reported, &refused]);
     assert_eq!(next(&scene.posts, "200 OK").json()["id"], "reported-0");
     let mut in_flight = scene.posts.recv_timeout(DEADLINE).unwrap();
 
     scene.replace_relay(&[question("new", 0)]);
+    wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 2);
+    // After a power failure, a history lacks the questions too, but its gap has the reason `evicted`.
+    scene.proxy.down_during(|| scene.publish_and_evict(agent_says("other", 0, "run.started", json!({}))));
     wait_until("notify drops the question", || !scene.saved().to_string().contains("refused-0"));
     in_flight.respond("503 Busy");
     assert_eq!(scene.posted_ids(), ["new-0"]);

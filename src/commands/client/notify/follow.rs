@@ -28,8 +28,8 @@ pub(super) trait EventSink {
         None
     }
 
-    /// Notes that events may be missing.
-    fn gap(&mut self) {}
+    /// Notes that events may be missing. If the cursor is unknown, the relay has lost all earlier events.
+    fn gap(&mut self, _is_cursor_unknown: bool) {}
 
     /// Returns whether the sink needs an event that it has received before.
     fn wants_repeat(&mut self, _text: &str) -> bool {
@@ -131,7 +131,7 @@ impl CursorFollower<'_, '_> {
                     }
                     ServerMessage::CursorGap(reason) => {
                         notice(&format!("gap: {reason}"));
-                        self.sink.gap();
+                        self.sink.gap(memchr::memmem::find(received, b"unknown-cursor").is_some());
                     }
                     ServerMessage::Dropped(count) => notice(&format!("dropped: {count} events without a session")),
                     ServerMessage::Ending(reason) => why = reason,

@@ -40,7 +40,7 @@ use destination::{Destination, PostOutcome, PostRetries};
 use follow::EventSink;
 use hold::HoldRequest;
 use message::HumanMessage;
-use open_questions::{ListOutcome, QuestionLister};
+use open_questions::{ListOutcome, ListUse, QuestionLister};
 use state::StateFile;
 
 pub(super) use destination::read_secret;
@@ -243,8 +243,9 @@ impl AgendaSink<'_> {
     fn list_questions(&mut self) -> Option<String> {
         let outcome = self.lister.list();
         let mut progress = self.notifier.lock();
-        progress.state.set_needs_list(matches!(outcome, ListOutcome::TryLater));
-        let ListOutcome::Listed(list) = outcome else { return None };
+        let list_use = progress.state.pending_list.take_if(|_| !matches!(outcome, ListOutcome::TryLater));
+        let ListOutcome::Listed(mut list) = outcome else { return None };
+        list.is_incomplete |= list_use == Some(ListUse::AddOnly);
         progress.agenda.apply_list(&list, now_ms());
         Some(list.cursor)
     }
@@ -255,8 +256,10 @@ impl EventSink for AgendaSink<'_> {
         self.list_questions()
     }
 
-    fn gap(&mut self) {
-        self.notifier.lock().state.set_needs_list(true);
+    fn gap(&mut self, is_cursor_unknown: bool) {
+        let list_use = if is_cursor_unknown { ListUse::AddOnly } else { ListUse::AddAndRemove };
+        let state = &mut self.notifier.lock().state;
+        state.pending_list = state.pending_list.max(Some(list_use));
     }
 
     fn wants_repeat(&mut self, text: &str) -> bool {
@@ -270,7 +273,7 @@ impl EventSink for AgendaSink<'_> {
 
     fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
         // The feed keeps its own cursor, because the list's would skip the runs that have ended in between.
-        if phase == FeedPhase::Live && self.notifier.lock().state.needs_list() {
+        if phase == FeedPhase::Live && self.notifier.lock().state.pending_list.is_some() {
             self.list_questions();
         }
         let mut progress = self.notifier.lock();

@@ -4,6 +4,8 @@
 
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
+
 use super::agenda::{ALERT_BYTES_MAX, ALERTS_MAX};
 use crate::commands::client::error::LinkError;
 use crate::commands::client::notice;
@@ -12,6 +14,15 @@ use crate::commands::client::tail::subscription::TailSubscription;
 
 /// The shortest time between a failed request and the next one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How the next list may change the agenda. After several gaps, the greatest value applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ListUse {
+    AddAndRemove,
+    /// The relay has lost its events, so a question that it does not list may still be open.
+    AddOnly,
+}
 
 pub(super) enum ListOutcome {
     /// All pages, joined into one.

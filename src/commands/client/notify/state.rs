@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::alert::Alert;
+use super::open_questions::ListUse;
 use crate::base::text;
 use crate::commands::client::notice;
 
@@ -33,7 +34,7 @@ struct SavedNotifyState<'a> {
     #[serde(default)]
     uncleared: Cow<'a, [String]>,
     #[serde(default)]
-    needs_list: bool,
+    pending_list: Option<ListUse>,
 }
 
 pub(super) struct StateFile {
@@ -42,8 +43,8 @@ pub(super) struct StateFile {
     cursor: Option<String>,
     /// The sequence ids of the ntfy messages that are still to be cleared, oldest first.
     uncleared: Vec<String>,
-    /// Whether events before the cursor were missed, and the open questions have not been listed since.
-    needs_list: bool,
+    /// Set if events before the cursor were missed, and the open questions have not been listed since.
+    pub(super) pending_list: Option<ListUse>,
     saved_at: Option<Instant>,
 }
 
@@ -51,10 +52,10 @@ impl StateFile {
     /// Opens the file, and returns its alerts. A missing or empty file means that this is the first run.
     pub(super) fn load(path: Option<PathBuf>, settings: String) -> io::Result<(Self, Vec<Alert>)> {
         let saved = path.as_deref().map(read).transpose()?.flatten();
-        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), needs_list: true, saved_at: None };
+        let pending_list = saved.as_ref().map_or(Some(ListUse::AddAndRemove), |saved| saved.pending_list);
+        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), pending_list, saved_at: None };
         let Some(saved) = saved else { return Ok((this, Vec::new())) };
         this.cursor = Some(saved.cursor);
-        this.needs_list = saved.needs_list;
         if saved.settings == this.settings {
             this.uncleared = saved.uncleared.into_owned();
             return Ok((this, saved.alerts.into_owned()));
@@ -68,14 +69,6 @@ impl StateFile {
 
     pub(super) fn cursor(&self) -> Option<&str> {
         self.cursor.as_deref()
-    }
-
-    pub(super) const fn needs_list(&self) -> bool {
-        self.needs_list
-    }
-
-    pub(super) const fn set_needs_list(&mut self, needs_list: bool) {
-        self.needs_list = needs_list;
     }
 
     pub(super) fn uncleared(&self) -> &[String] {
@@ -109,7 +102,7 @@ impl StateFile {
             settings,
             alerts: alerts.into(),
             uncleared,
-            needs_list: self.needs_list,
+            pending_list: self.pending_list,
         };
         let json = simd_json::to_vec(&saved).map_err(io::Error::other)?;
         let mut next = path.as_os_str().to_owned();
