@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::nats::{Nats, relay};
 use crate::restarts::{SMALL_BUFFERS, fill};
+use crate::support::routing::expect_routed;
 use crate::support::{EventBuilder, Http, Relay, Ws, command, event, request, wait_until};
 use crate::{is_ready, replay};
 
@@ -141,6 +142,44 @@ fn a_restarted_relay_lists_the_open_questions_among_the_records_that_it_only_ind
     assert_eq!(page(&restarted)["questions"], before["questions"]);
     restarted.publish(&[closing("attention.resolved", "open", 2, "open").build()]);
     assert_eq!(ids(&page(&restarted)), ["recent", "moved"]);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_agent_gets_its_claim_back_from_a_relay_that_has_only_indexed_it() {
+    let nats = Nats::start();
+    let mut first = nats.relay();
+    let asked = question("s", 0, "q").build();
+    let mut agent = Ws::hello(&first, "both", "coder");
+    agent.text(&asked);
+    agent.sync();
+    fill(&first);
+    first.kill();
+
+    let restarted = [ready_relay(&nats, &SMALL_BUFFERS)];
+    wait_for_reason(&restarted, &asked, Some("no-route"));
+    let _returned = Ws::hello(&restarted[0], "both", "coder");
+    wait_for_reason(&restarted, &asked, None);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_second_socket_on_another_relay_does_not_take_a_restored_claim() {
+    let nats = Nats::start();
+    let relays = [nats.relay(), nats.relay()];
+    let asked = question("s", 0, "q").build();
+    let mut first = Ws::hello(&relays[0], "both", "coder");
+    first.text(&asked);
+    first.sync();
+    first.close();
+    wait_for_reason(&relays, &asked, Some("no-route"));
+    let mut agent = Ws::hello(&relays[0], "both", "coder");
+    wait_for_reason(&relays, &asked, None);
+    // This request passes every owner after the news of the restored claim.
+    page(&relays[1]);
+    let mut second = Ws::hello(&relays[1], "both", "coder");
+    second.sync();
+    expect_routed(&mut Ws::hello(&relays[1], "consumer", "user"), "s", &mut agent);
 }
 
 #[test]

@@ -157,7 +157,7 @@ impl QuestionTable {
         is_update
     }
 
-    /// Closes the oldest of the candidates that fit a tool call best.
+    /// Closes the candidate that fits a tool call best.
     fn close_likeliest(&mut self, candidates: &[u64], call: &Event<'_>) {
         let quotations = rules::quotations(call);
         let likeness = |arrival: &&u64| self.entries.all().get(arrival).map(|open| open.likeness(call, &quotations));

@@ -1,6 +1,8 @@
 //! One open question, and the rules by which a later event of its session ends it or moves it to the terminal
 //! (`docs/reference/protocol-activity.md` §12).
 
+use std::cmp::Reverse;
+
 use serde::{Deserialize, Serialize};
 
 use crate::relay::event::{Attribute, Batch, Event, Position};
@@ -200,11 +202,12 @@ impl Question {
         if is_tool && given(&request, Attribute::Cause).is_none() { EventEffect::MayClose } else { EventEffect::Closes }
     }
 
-    /// Ranks how well the request fits a tool call: first by which of its [`quotations`] the prompt has, and then by
-    /// the tool's name.
-    pub(super) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> (Option<usize>, bool) {
+    /// Ranks how well the request fits a tool call: first by which of its [`quotations`] the prompt has, then by the
+    /// tool's name, and then by how early it moved.
+    pub(super) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
         let quoting = quotations.iter().rposition(|quotation| self.prompt_start.contains(quotation));
-        (quoting, self.request().attribute(Attribute::Subject) == call.attribute(Attribute::Subject))
+        let is_same_tool = self.request().attribute(Attribute::Subject) == call.attribute(Attribute::Subject);
+        (quoting, is_same_tool, Reverse(self.moved_at()))
     }
 }
 

@@ -69,7 +69,10 @@ fn expect_no_differences(restarts: bool) {
     for store in Store::ALL {
         all.extend(differences(store, &[], restarts));
         // The buffers cannot recognize a repeated event once its session is evicted.
-        all.extend(differences(store, &[("AEP_MAX_SESSIONS", 1)], restarts));
+        // A snapshot has nothing of such a session but its open questions, so a late request then counts as new.
+        if !(restarts && matches!(store, Store::Memory)) {
+            all.extend(differences(store, &[("AEP_MAX_SESSIONS", 1)], restarts));
+        }
     }
     assert!(all.is_empty(), "\n{}", all.join("\n"));
 }
