@@ -26,7 +26,7 @@ OPTIONS = [{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]
 
 
 class Connection:
-    """A WebSocket that reconnects, and repeats the events that the relay has not confirmed."""
+    """A WebSocket that reconnects, and then repeats the open question and the unconfirmed events."""
 
     def __init__(self, instance: str) -> None:
         self.hello = {
@@ -38,6 +38,7 @@ class Connection:
             "capabilities": {"control": {"accepts": ACCEPTS}},
         }
         self.unconfirmed: dict[str, Message] = {}
+        self.question: Message | None = None
         self.duplex = self.connect()
 
     def connect(self) -> Duplex:
@@ -63,6 +64,8 @@ class Connection:
             self.duplex.close()
             time.sleep(0.5)
             self.duplex = self.connect()
+            if self.question:  # A relay without --history loses it in a restart.
+                self.unconfirmed[self.question["id"]] = self.question
             for event in list(self.unconfirmed.values()):
                 self.publish(event)
         if message["type"] == "pong":
@@ -94,6 +97,7 @@ def main(name: str, tool: str) -> None:
     session.emit("run.started", {"trigger": "user"}, run="r1")
     request = {"kind": "permission", "prompt": f"Use {tool}?", "options": OPTIONS, "respond_via": ["control"]}
     question = session.emit("attention.requested", request, run="r1", subject=tool, severity="notice")
+    connection.question = question
     about_question = {"run": "r1", "subject": question["id"]}
 
     target = ControlTarget(session, ACCEPTS)  # Acknowledges each command that it accepts.
@@ -104,6 +108,7 @@ def main(name: str, tool: str) -> None:
             session.emit("control.rejected", {"reason": "invalid"}, cause=command["id"])
         elif command["type"] in ACCEPTS:
             target.handle(command, accepted.append)
+    connection.question = None
 
     if accepted[0]["type"] == "control.cancel":
         outcome = "cancelled"

@@ -94,6 +94,20 @@ fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
 }
 
 #[test]
+#[ignore = "needs the Python SDK"]
+fn the_agent_asks_again_after_a_relay_without_history_has_crashed() {
+    let port = free_port();
+    let start = || Relay::start(|options| _ = options.token("sesame").env("AEP_PORT", port));
+    let mut relay = start();
+    let agent = ask(&relay, "s", "deploy");
+    relay.kill();
+    relay = start();
+    await_answerable(&relay, "s");
+    assert_eq!(send(&relay, &command("control.cancel", "s").data(r#"{"scope":"run"}"#)), "control.accepted");
+    assert_eq!(agent.rest(), ["cancelled"]);
+}
+
+#[test]
 #[ignore = "needs the Python SDK, Node.js 22, npm and TypeScript"]
 fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
     let node = node_22();
