@@ -1,6 +1,6 @@
 // @ts-check
 // Finds closed questions in a session's history, for the two cases in which the page shows one that it never saw open.
-/* global CLOSED_BY, Questions, comparePositions, eventsOf, isFilterable, readRequest */
+/* global CLOSED_BY, Questions, comparePositions, eventsOf, isAddressable, isFilterable, isFinal, readRequest */
 /* exported recallClosed, recallExpired */
 
 const ANSWER_TYPES = [...CLOSED_BY.keys()].filter((type) => type.startsWith("attention."));
@@ -15,7 +15,7 @@ const RECALL_RETRY = 2000;
 async function readOutcome(client, { session, id }, signal) {
   const request = await readRequest(client, { session, id }, signal);
   if (!request) return [];
-  const run = request.run && isFilterable(request.run) ? request.run : undefined;
+  const run = request.run && isFilterable(request.run) && isAddressable(request.run) ? request.run : undefined;
   /** @type {import("../client.js").PageQuery[]} */
   const queries = [
     ...(isFilterable(id) ? ["subject", "cause"] : []).map((name) => ({ filter: { type: ANSWER_TYPES, [name]: id }, limit: 10 })),
@@ -33,8 +33,10 @@ async function readOutcome(client, { session, id }, signal) {
 async function recallClosed({ client, sessions, reader }, link, signal) {
   /** @type {AepEvent[] | undefined} */
   let events;
-  while (!(events = await readOutcome(client, link, signal).catch(() => undefined))) {
+  while (!(events = await readOutcome(client, link, signal).catch((error) => (isFinal(error) ? [] : undefined)))) {
     signal.throwIfAborted();
+    // The open questions must not wait for the history.
+    if (reader && !reader.hasAll) reader.schedule();
     await new Promise((resolve) => setTimeout(resolve, RECALL_RETRY));
   }
   const session = events.map((event) => sessions.apply(event)).at(-1);

@@ -1,7 +1,7 @@
 // @ts-check
 // Reads the names and states of the sessions that the page shows or searches. It never opens or closes a question.
 /* global MARKS, RUN_END_TYPES, RelayError, SUBAGENT_TYPES, eventsOf, isFilterable, parseEvent, redraw */
-/* exported SessionLoader */
+/* exported SessionLoader, isFinal */
 
 /** Maximum sessions per request. After eight sessions without a match, a cluster would search its whole stream. */
 const BATCH = { shown: 7, searched: 50 };
