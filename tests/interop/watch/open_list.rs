@@ -171,6 +171,30 @@ fn a_token_that_reads_only_requests_sees_that_a_question_waits_in_the_terminal()
     expect_cards(&mut page, &["announced", "moved"]);
     wait_for_count(&mut page, "#questions .terminal", 2);
     page.wait_for("#missing", "The linked question has closed.");
+
+    // The token may not read this event, so only the periodic reload closes the card.
+    relay.publish(&[outcome("moved", 2, "attention.resolved", "moved").build()]);
+    page.evaluate("const now = performance.now.bind(performance); performance.now = () => now() + 30000; 0");
+    expect_cards(&mut page, &["announced"]);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_link_to_a_closed_question_shows_the_open_ones_while_its_history_fails() {
+    let relay = Relay::plain();
+    relay.publish(&["answered", "stays"].map(|name| ask(name, 0, name).build()));
+    relay.publish(&[outcome("answered", 1, "attention.answered", "answered").build()]);
+    let mut page = Page::open(&Chromium::find(), &relay, "about:blank");
+    let source = "const direct = fetch;
+        window.isFailing = true;
+        window.fetch = async (url, options) => isFailing && String(url).includes('/history?session=')
+            ? new Response('', { status: 503 }) : direct(url, options);";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.visit(&format!("http://{}/#session=answered&question=answered", relay.address()));
+    page.wait_for("#questions", "stays");
+    page.wait_for("#missing", "Loading the linked question");
+    page.evaluate("isFailing = false");
+    page.wait_for("#missing", "The linked question has closed.");
 }
 
 #[test]

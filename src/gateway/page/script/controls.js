@@ -78,7 +78,7 @@ function tick() {
     Object.assign(pulse, { at: performance.now(), arrivals: follower.arrivals });
   }
   follower.announce();
-  follower.pollMoved();
+  follower.pollQuestions();
   if (state.view?.error && state.view.before === undefined && follower.isCurrent) state.view.load();
   redraw();
 }

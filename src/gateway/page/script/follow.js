@@ -16,6 +16,10 @@ const LIFECYCLE = { type: ["session.started", "run.started", "attention.requeste
 const STEPS = /^(tool\.|run\.started$|session\.started$|delegation\.subagent\.stopped$)/;
 /** Milliseconds between two checks of a wait in the terminal, while the page receives no tool events. */
 const RECHECK_MS = 3000;
+/** Maximum sessions that such a check reads one by one. Above this, it reads the whole list. */
+const RECHECK_SESSIONS = 5;
+/** Milliseconds between two reads of the whole list, which can change without an event that the token may read. */
+const REFRESH_MS = 30_000;
 /** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
 const BACKLOG = { age: 5000, wait: 1000 };
 /** Maximum events in the list of all sessions. */
@@ -334,11 +338,17 @@ class Follower {
     this.notifier.update(waiting, (session) => this.loader?.loadName(session) ?? true);
   }
 
-  /** Asks the relay whether the waits in the terminal are over, if the page receives no tool events. */
-  pollMoved() {
-    if (!this.isSplit || !this.isCurrent || this.reader?.running || performance.now() - this.polledAt < RECHECK_MS) return;
-    this.polledAt = performance.now();
-    for (const { isMoved, session } of this.sessions.shownQuestions()) if (isMoved) this.reader?.schedule(session);
+  /** Asks the relay for the changes to questions that the page's events do not show. */
+  pollQuestions() {
+    const { reader } = this;
+    const now = performance.now();
+    if (!this.isCurrent || !reader?.hasAll || reader.running) return;
+    if (now - reader.readAllAt >= REFRESH_MS) return reader.refresh();
+    if (!this.isSplit || now - this.polledAt < RECHECK_MS) return;
+    this.polledAt = now;
+    const moved = new Set(this.sessions.shownQuestions().flatMap(({ isMoved, session }) => (isMoved ? session : [])));
+    if (moved.size > RECHECK_SESSIONS) reader.refresh();
+    else for (const session of moved) reader.schedule(session);
   }
 
   /** Tells an agent that waits only if someone can answer that this page is open. @param {Question} question */

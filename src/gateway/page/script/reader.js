@@ -38,6 +38,8 @@ class QuestionReader {
   waiters = new Map();
   /** Whether all questions have been read since the latest gap. */
   hasAll = false;
+  /** When the latest read of all questions ended, as a value of `performance.now()`. */
+  readAllAt = 0;
   isFailing = false;
   /** Whether the relay has said that it cannot list all open questions. */
   isIncomplete = false;
@@ -65,6 +67,12 @@ class QuestionReader {
     if (name === undefined) this.hasAll = false;
     this.queue.add(name);
     if (this.queue.size > SESSIONS) this.queue = new Set([undefined]);
+    this.running ??= this.run();
+  }
+
+  /** Schedules a read of all questions, although the page has no sign that it lacks any. */
+  refresh() {
+    this.queue.add(undefined);
     this.running ??= this.run();
   }
 
@@ -137,6 +145,7 @@ class QuestionReader {
     if (name !== undefined) return;
     this.isIncomplete = isIncomplete;
     this.hasAll = !this.queue.has(undefined);
+    this.readAllAt = performance.now();
   }
 
   /** @param {ListedQuestion} item */
