@@ -132,7 +132,7 @@ other_transports() {
 # Repeats the conformance and SDK tests on relays that start with thousands of stored sessions. The tests of a suite
 # run in one process, so that they create those sessions only once.
 stored_history() {
-    steps test_data python build_tests
+    steps reference_relay build_tests
     TEST_HISTORY=1 with_test_build 600 cargo test --test relay -- --include-ignored conformance:: conformance_rules::
     TEST_HISTORY=1 with_test_build 600 cargo test --test interop -- --include-ignored python::
 }
