@@ -83,7 +83,14 @@ impl Script {
         self.now = now;
         self.session = self.any_session();
         match self.random.below(150) {
-            0 => Operation::Restart(Shape::pick(&mut self.random)),
+            0 => {
+                // A snapshot does not remember what has ended in an evicted session, so no late event may follow.
+                for emitter in self.emitters.values_mut() {
+                    emitter.sent.clear();
+                    emitter.delayed.clear();
+                }
+                Operation::Restart(Shape::pick(&mut self.random))
+            }
             1 if self.day % 2 == 1 => {
                 self.emitters.values_mut().for_each(|emitter| emitter.sent.clear());
                 Operation::Kill(Shape::pick(&mut self.random))
