@@ -84,6 +84,7 @@ impl<M: Mail> Inflow<M> {
         self.waiting.is_empty()
     }
 
+    #[inline]
     pub fn push(&mut self, from: CoreId, mail: M) {
         let waiting = self.count_bytes(from, mail);
         self.waiting.push_back(waiting);

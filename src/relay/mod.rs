@@ -331,13 +331,13 @@ impl Relay {
 
     /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's reader.
     fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
+        let now = out.out().now();
         if !self.inflow.had_large() {
-            let clock = out.out();
-            self.owner.note_time(clock.now(), clock.time_of_day());
+            self.owner.note_time(now, out.out().time_of_day());
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
             self.inflow.record_processed(largest);
         }
-        if self.owner.questions_due().is_some_and(|due| due.is_due(out.out().now())) {
+        if self.owner.questions_due().is_some_and(|due| due.is_due(now)) {
             self.owner.maintain_questions(out.out());
         }
         self.send_outgoing(out);

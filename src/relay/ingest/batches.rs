@@ -36,6 +36,7 @@ impl Batches {
     }
 
     /// Returns the core that orders an event.
+    #[inline]
     pub(super) fn owner_of(shared: &Shared, event: &Event<'_>) -> CoreId {
         shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()))
     }

@@ -45,11 +45,12 @@ pub(super) enum EventRole {
 impl EventRole {
     #[inline]
     pub(super) fn of(event: &Event<'_>) -> Self {
-        match event.kind() {
-            REQUEST => Self::Request,
-            "attention.answered" | "attention.resolved" | "attention.timeout" => Self::Outcome,
-            "run.finished" | "run.failed" | "run.cancelled" => Self::RunEnd,
-            "session.ended" => Self::SessionEnd,
+        // Matching bytes rejects most types after one or two of them.
+        match event.kind().as_bytes() {
+            b"attention.requested" => Self::Request,
+            b"attention.answered" | b"attention.resolved" | b"attention.timeout" => Self::Outcome,
+            b"run.finished" | b"run.failed" | b"run.cancelled" => Self::RunEnd,
+            b"session.ended" => Self::SessionEnd,
             _ => Self::Other,
         }
     }

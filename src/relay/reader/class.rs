@@ -317,6 +317,7 @@ impl Classes {
     }
 
     /// Collects the classes whose filter may match the event, without duplicates.
+    #[inline]
     pub fn candidates(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
         self.index.candidates(event, &mut |id| into.push(id));
         if self.restricted > 0 {

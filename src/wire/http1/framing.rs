@@ -32,6 +32,7 @@ pub(super) struct FieldFacts {
 
 impl FieldFacts {
     /// Records one header line.
+    #[inline]
     pub(super) fn note(&mut self, name: &str, value: &[u8]) -> Result<(), HeadFault> {
         let is = |known: &str| name.eq_ignore_ascii_case(known);
         if is("host") {

@@ -74,6 +74,7 @@ impl<'a> RequestHead<'a> {
 
     /// Returns the trimmed value of the first header named `name`, ignoring case.
     #[must_use]
+    #[inline]
     pub fn field(&self, name: &str) -> Option<&'a [u8]> {
         self.fields_named(name).next()
     }
