@@ -77,8 +77,7 @@ fn open_among_many_sessions(store: &str, relay: &Relay) -> Page {
     page.wait_for("#loaded", "65 loaded");
     wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
     let bytes = downloaded.load(Ordering::SeqCst);
-    println!("{store}: the page downloaded {bytes} bytes");
-    assert!(bytes < BUDGET, "{bytes} bytes");
+    assert!(bytes < BUDGET, "{store}: {bytes} bytes");
     assert_eq!(page.complaints(), Vec::<String>::new());
     page
 }
