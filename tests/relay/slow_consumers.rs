@@ -113,8 +113,9 @@ fn stalled_readers_are_cut_and_resume_and_nobody_else_notices() {
                 piece.events().count()
             });
         });
-        // They begin to read when they are cut: there is a second for the goodbye.
-        wait_until("a stalled reader is cut", || relay.metric("slow_consumers", "") > 0);
+        // A reader that began before its own core had disconnected it would catch up, and its stream would never end.
+        // After the disconnect, it has one second to read the rest.
+        wait_until("all stalled readers are disconnected", || relay.metric("slow_consumers", "") == 6);
         let sent = &sent;
         let streams: Vec<_> =
             streams.iter_mut().map(|stream| scope.spawn(|| (drain_stream(stream, sent), None))).collect();
