@@ -242,8 +242,11 @@ impl AgendaSink<'_> {
     /// Applies the relay's list of open questions. Returns its cursor, or `None` if there is no list.
     fn list_questions(&mut self) -> Option<String> {
         let outcome = self.lister.list();
+        if matches!(outcome, ListOutcome::TryLater) {
+            return None;
+        }
         let mut progress = self.notifier.lock();
-        let list_use = progress.state.pending_list.take_if(|_| !matches!(outcome, ListOutcome::TryLater));
+        let list_use = progress.state.finish_list();
         let ListOutcome::Listed(mut list) = outcome else { return None };
         list.is_incomplete |= list_use == Some(ListUse::AddOnly);
         progress.agenda.apply_list(&list, now_ms());
@@ -258,8 +261,7 @@ impl EventSink for AgendaSink<'_> {
 
     fn gap(&mut self, is_cursor_unknown: bool) {
         let list_use = if is_cursor_unknown { ListUse::AddOnly } else { ListUse::AddAndRemove };
-        let state = &mut self.notifier.lock().state;
-        state.pending_list = state.pending_list.max(Some(list_use));
+        self.notifier.lock().state.request_list(list_use);
     }
 
     fn wants_repeat(&mut self, text: &str) -> bool {
@@ -273,7 +275,7 @@ impl EventSink for AgendaSink<'_> {
 
     fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
         // The feed keeps its own cursor, because the list's would skip the runs that have ended in between.
-        if phase == FeedPhase::Live && self.notifier.lock().state.pending_list.is_some() {
+        if phase == FeedPhase::Live && self.notifier.lock().state.needs_list() {
             self.list_questions();
         }
         let mut progress = self.notifier.lock();

@@ -44,11 +44,26 @@ pub(super) struct StateFile {
     /// The sequence ids of the ntfy messages that are still to be cleared, oldest first.
     uncleared: Vec<String>,
     /// Set if events before the cursor were missed, and the open questions have not been listed since.
-    pub(super) pending_list: Option<ListUse>,
+    pending_list: Option<ListUse>,
     saved_at: Option<Instant>,
 }
 
 impl StateFile {
+    /// Returns whether the open questions must be listed.
+    pub(super) fn needs_list(&self) -> bool {
+        self.pending_list.is_some()
+    }
+
+    /// Notes that events were missed, so the open questions must be listed.
+    pub(super) fn request_list(&mut self, list_use: ListUse) {
+        self.pending_list = self.pending_list.max(Some(list_use));
+    }
+
+    /// Notes that the open questions have been listed. Returns how the list may be used.
+    pub(super) fn finish_list(&mut self) -> Option<ListUse> {
+        self.pending_list.take()
+    }
+
     /// Opens the file, and returns its alerts. A missing or empty file means that this is the first run.
     pub(super) fn load(path: Option<PathBuf>, settings: String) -> io::Result<(Self, Vec<Alert>)> {
         let saved = path.as_deref().map(read).transpose()?.flatten();
