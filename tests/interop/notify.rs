@@ -1,6 +1,7 @@
 //! `aep-relay notify` with the real ntfy server, the `standardwebhooks` verifier and a mock of Slack.
 
 mod open_questions;
+mod presence;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -294,7 +295,7 @@ fn a_clear_that_hangs_or_fails_delays_no_message_and_a_refused_one_is_dropped() 
 }
 
 #[test]
-fn a_state_file_without_sequence_ids_still_opens() {
+fn a_released_state_file_still_opens() {
     let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch("state"));
     let (to, state) = (format!("http://{address}/agents"), format!("--state={}", file.display()));
     let start = || Notify::start(&relay, &to, &["--format=ntfy", &state]);
@@ -306,7 +307,9 @@ fn a_state_file_without_sequence_ids_still_opens() {
         "who": "coder in s", "detail": "", "event": "", "began_ms": now, "due_ms": 0, "expires_ms": null,
         "needs_hold": false, "is_reported": false,
     });
-    let old = json!({"version": 1, "cursor": saved["cursor"], "settings": saved["settings"], "alerts": [alert]});
+    let settings =
+        r#"Ntfy metadata {"type":["attention.*","run.*","session.*","tool.*","delegation.subagent.stopped"]}"#;
+    let old = json!({"version": 1, "cursor": saved["cursor"], "settings": settings, "alerts": [alert]});
     fs::write(&file, old.to_string()).unwrap();
     let _notify = start();
     assert_eq!(next(&posts, "200 OK").json()["message"], "coder in s is waiting for an answer");

@@ -9,18 +9,18 @@ use crate::support::proxy::{Proxy, read_http_head};
 type FixedResponse = (&'static str, &'static str);
 
 /// A relay that keeps two events per session, behind a proxy that can answer for a path itself.
-struct Scene {
-    relay: Relay,
-    proxy: Proxy,
+pub(super) struct Scene {
+    pub(super) relay: Relay,
+    pub(super) proxy: Proxy,
     overrides: Arc<Mutex<BTreeMap<&'static str, FixedResponse>>>,
     to: String,
-    posts: Receiver<ReceivedPost>,
+    pub(super) posts: Receiver<ReceivedPost>,
     state: PathBuf,
     failures: u64,
 }
 
 impl Scene {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let relay_address = free_address();
         let overrides: Arc<Mutex<BTreeMap<&str, FixedResponse>>> = Arc::default();
         let shared = Arc::clone(&overrides);
@@ -55,13 +55,13 @@ impl Scene {
         self.proxy.accept();
     }
 
-    fn start_notify(&self, flags: &[&str]) -> Notify {
+    pub(super) fn start_notify(&self, flags: &[&str]) -> Notify {
         let url = format!("--url=http://{}", self.proxy.address);
         let state = format!("--state={}", self.state.display());
         Notify::start(&self.relay, &self.to, &[flags, &[&url, &state]].concat())
     }
 
-    fn start_webhook_notify(&self) -> Notify {
+    pub(super) fn start_webhook_notify(&self) -> Notify {
         self.start_notify(&["--format=json", "--after=0"])
     }
 
@@ -70,14 +70,14 @@ impl Scene {
     }
 
     /// Publishes an event, and two more that evict it.
-    fn publish_and_evict(&self, event: String) {
+    pub(super) fn publish_and_evict(&self, event: String) {
         let parsed: Value = serde_json::from_str(&event).unwrap();
         let filler = |seq| agent_says(parsed["session"].as_str().unwrap(), seq, "state.delta", json!({}));
         self.relay.publish(&[event, filler(100), filler(101)]);
     }
 
     /// Returns the ids of the events that the webhook receives before a failure that is published now.
-    fn posted_ids(&mut self) -> Vec<String> {
+    pub(super) fn posted_ids(&mut self) -> Vec<String> {
         self.failures += 1;
         self.relay.publish(&[failure("last", self.failures)]);
         let ids = std::iter::repeat_with(|| next(&self.posts, "200 OK").json()["id"].as_str().unwrap().to_owned());
@@ -186,6 +186,24 @@ fn a_relay_that_has_lost_its_events_closes_no_question() {
 }
 
 #[test]
+fn a_lost_question_survives_later_lists_until_the_relay_knows_it_again() {
+    let mut scene = Scene::new();
+    let notify = scene.start_webhook_notify();
+    let [lost, repeated] = [question("lost", 0), question("repeated", 0)];
+    scene.relay.publish(&[&lost, &repeated]);
+    next(&scene.posts, "503 Busy\r\nRetry-After: 120");
+    wait_until("notify has both", || scene.saved().to_string().contains("repeated-0"));
+    scene.replace_relay(&[repeated]);
+    wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 2);
+    notify.stop();
+
+    scene.publish_and_evict(answered("repeated", 1));
+    let notify = scene.start_webhook_notify();
+    assert_eq!(scene.posted_ids(), ["lost-0"]);
+    assert!(notify.log().contains("no longer retained"), "{}", notify.log());
+}
+
+#[test]
 fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
     let mut scene = Scene::new();
     let notify = scene.start_webhook_notify();
@@ -194,15 +212,43 @@ fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
     assert_eq!(next(&scene.posts, "200 OK").json()["id"], "reported-0");
     let mut in_flight = scene.posts.recv_timeout(DEADLINE).unwrap();
 
-    scene.replace_relay(&[question("new", 0)]);
-    wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 2);
-    // After a power failure, a history lacks the questions too, but its gap has the reason `evicted`.
+    // After a power failure, a history lacks the questions, but its gap has the reason `evicted`.
+    scene.answer_for("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c"}"#));
     scene.proxy.down_during(|| scene.publish_and_evict(agent_says("other", 0, "run.started", json!({}))));
     wait_until("notify drops the question", || !scene.saved().to_string().contains("refused-0"));
     in_flight.respond("503 Busy");
-    assert_eq!(scene.posted_ids(), ["new-0"]);
-    scene.relay.publish(&[reported, refused]);
+    assert!(scene.posted_ids().is_empty());
+    scene.answer_for("/questions", ("404 Not Found", ""));
+    scene.replace_relay(&[reported, refused]);
+    wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 3);
     assert_eq!(scene.posted_ids(), ["refused-0"]);
+}
+
+#[test]
+fn without_a_state_file_no_list_repeats_a_question_from_before_the_start() {
+    let mut scene = Scene::new();
+    scene.relay.publish(&[question("earlier", 0), question("terminal", 0), moved("terminal"), announced("terminal")]);
+    let url = format!("--url=http://{}", scene.proxy.address);
+    let notify = Notify::start(&scene.relay, &scene.to, &["--format=json", "--after=0", &url]);
+    assert!(scene.posted_ids().is_empty());
+    scene.proxy.down_during(|| scene.publish_and_evict(question("missed", 0)));
+    wait_until("notify reconnects", || notify.log().matches("watching the relay").count() == 2);
+    assert_eq!(scene.posted_ids(), ["missed-0"]);
+}
+
+#[test]
+fn a_request_that_is_too_large_for_the_list_is_reported_with_its_payload() {
+    let relay = Relay::start(|options| {
+        options.token(TOKEN).env("AEP_MAX_BODY", "256KiB").env("AEP_BUFFER_BYTES", "4MiB").env("AEP_CORES", 1);
+    });
+    let (address, posts) = start_receiver();
+    let data = json!({"prompt": "x".repeat(100_000)});
+    relay.publish(&[agent_says("s", 0, "attention.requested", json!({"data": data}))]);
+    assert!(String::from_utf8_lossy(relay.request("GET", "/questions", &[], b"").body.as_ref()).contains("truncated"));
+    let state = format!("--state={}", scratch("state").display());
+    let flags = ["--format=json", "--after=0", "--capture=redacted", &state];
+    let _notify = Notify::start(&relay, &format!("http://{address}/"), &flags);
+    assert_eq!(next(&posts, "200 OK").json()["data"], data);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Parses a subscription's SSE and WebSocket messages into one type.
 
 use std::borrow::Cow;
+use std::fmt;
 use std::time::Duration;
 
 use crate::commands::client::attributes::EventPosition;
@@ -15,14 +16,31 @@ pub(in crate::commands::client) enum ServerMessage<'a> {
     Event(Cow<'a, str>),
     /// The session's events before `earliest` were evicted.
     Gap { session: Cow<'a, str>, earliest: EventPosition },
-    /// Events after the cursor are or may be missing; the text says why.
-    CursorGap(&'static str),
+    /// Events after the cursor are or may be missing.
+    CursorGap(GapReason),
     /// The number of events dropped because the client read too slowly.
     Dropped(u64),
     /// The relay is closing the feed, for this reason.
     Ending(&'static str),
     /// A message that clients ignore, such as a heartbeat.
     Other,
+}
+
+/// Why events after a cursor are or may be missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands::client) enum GapReason {
+    Evicted,
+    /// The relay has lost all earlier events. A reason that this version does not know counts as this one.
+    UnknownCursor,
+}
+
+impl fmt::Display for GapReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Evicted => "some of the missed events are no longer retained",
+            Self::UnknownCursor => "events may be missing, because the relay has lost its buffers or was replaced",
+        })
+    }
 }
 
 impl<'a> ServerMessage<'a> {
@@ -57,10 +75,8 @@ impl<'a> ServerMessage<'a> {
         let count = || u64::try_from(integer(notice.member("count")?.text)?).ok();
         match (name, &*reason) {
             ("dropped", _) => count().map_or(Self::Other, Self::Dropped),
-            ("gap", "evicted") => Self::CursorGap("some of the missed events are no longer retained"),
-            ("gap", _) => {
-                Self::CursorGap("events may be missing, because the relay has lost its buffers or was replaced")
-            }
+            ("gap", "evicted") => Self::CursorGap(GapReason::Evicted),
+            ("gap", _) => Self::CursorGap(GapReason::UnknownCursor),
             ("closing", "replay-complete") => Self::Other,
             ("closing", reason) if reason.starts_with("token-") => Self::Ending(TOKEN_LAPSED),
             ("closing", "slow-consumer") => {

@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 
 use super::alert::{Alert, AlertKind, attribute, event_key, excludes_relay, parse_zoned_time_ms, session_name};
+use super::presence::{PRESENCE, Presence};
 use crate::base::time::whole_ms;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::notice;
@@ -14,8 +15,8 @@ use crate::commands::client::tail::positions::session_key;
 use crate::commands::client::tail::recent::RecentEvents;
 use crate::ops::config::NotifyCommand;
 
-/// Maximum number of alerts. Above it, the oldest is dropped: of the reported questions, else of the ended runs.
-/// An unreported question is dropped last.
+/// Maximum number of alerts. Above it, the oldest is dropped: of the reported or silenced questions, else of the
+/// ended runs. An unsent question is dropped last.
 pub(super) const ALERTS_MAX: usize = 1000;
 /// Maximum bytes of all alerts, with the same effect.
 pub(super) const ALERT_BYTES_MAX: usize = 16 << 20;
@@ -23,8 +24,8 @@ pub(super) const ALERT_BYTES_MAX: usize = 16 << 20;
 const NAMES_MAX: usize = 10_000;
 /// The longest time in milliseconds that an alert is put off after the destination has refused it.
 const POSTPONE_MS_MAX: u64 = 300_000;
-/// How long a reported question stays listed after it began or expired, in milliseconds, unless `--max-age` is longer.
-/// A hook may hold a question for hours, and its message must still be cleared afterwards.
+/// How long a reported or silenced question stays listed after it began or expired, in milliseconds, unless `--max-age`
+/// is longer. A hook may hold a question for hours, and its message must still be cleared or sent afterwards.
 const REPORTED_MS: u64 = 86_400_000;
 
 /// These agents ask in their terminal after a question's timeout, even if the event does not say so.
@@ -55,24 +56,26 @@ pub(super) struct Agenda {
     late: usize,
     /// The tool calls that have ended a wait in the terminal whose own call was unknown.
     closing_calls: RecentEvents,
-    /// The keys of the questions that lists have removed. At [`ALERTS_MAX`], the next list forgets them.
-    unlisted: HashSet<String>,
+    /// A list adds no question from before this time, because an earlier process may have reported it.
+    listed_from_ms: u64,
+    /// Whether the user has left a question open that the agenda lacks.
+    needs_list: bool,
 }
 
 impl Agenda {
-    pub(super) fn new(command: &NotifyCommand, alerts: Vec<Alert>) -> Self {
-        let (command, names) = (command.clone(), HashMap::new());
+    pub(super) fn new(command: &NotifyCommand, alerts: Vec<Alert>, now_ms: u64) -> Self {
         Self {
-            command,
+            command: command.clone(),
             alerts,
-            names,
+            names: HashMap::new(),
             named: 0,
             phase: FeedPhase::Replaying,
             is_changed: false,
             dropped: 0,
             late: 0,
             closing_calls: RecentEvents::default(),
-            unlisted: HashSet::new(),
+            listed_from_ms: if command.state.is_some() { 0 } else { now_ms },
+            needs_list: false,
         }
     }
 
@@ -89,80 +92,144 @@ impl Agenda {
         std::mem::take(&mut self.is_changed)
     }
 
+    /// Returns whether the open questions must be listed, and resets that.
+    pub(super) fn take_needs_list(&mut self) -> bool {
+        std::mem::take(&mut self.needs_list)
+    }
+
+    /// Applies an event of the feed.
     pub(super) fn apply(&mut self, text: &str, now_ms: u64) {
-        let attrs = EventAttributes::read(text);
-        self.close_questions(text, &attrs);
-        let kind = match &*attrs.kind {
-            "session.started" => return self.learn_name(&attrs),
-            "attention.requested" if excludes_relay(attrs.data) => AlertKind::InTerminal,
-            "attention.requested" => AlertKind::Question,
-            "run.failed" => AlertKind::RunFailed,
-            "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
-            _ => return,
-        };
-        let stated = parse_zoned_time_ms(&attrs.time);
-        if self.phase == FeedPhase::Live && stated.is_some_and(|time| self.is_old(time, now_ms)) {
-            // A hook publishes its open question again after a reconnect.
-            let key = event_key(text);
-            self.late += usize::from(self.alerts.iter().all(|known| known.key != key));
-            return;
-        }
-        // Any other live event counts as new, because the agent's clock may differ from this machine's.
-        let stated = stated.filter(|_| self.phase != FeedPhase::Live);
-        let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
-        let alert = Alert::read(text, kind, name, stated.map_or(now_ms, |time| time.min(now_ms)), &self.command);
-        // Claude Code announces the terminal prompt that follows a timeout. That is the same question.
-        let is_announcement = kind == AlertKind::InTerminal && attribute(text, "subject").is_empty();
-        if is_announcement && self.alerts.iter().any(|known| known.is_question_of(&attrs)) {
-            return;
-        }
-        let is_continued = |known: &&mut Alert| known.kind == AlertKind::HandedOver && known.session == alert.session;
-        if let Some(known) = self.alerts.iter_mut().rfind(is_continued).filter(|_| is_announcement) {
-            (known.kind, known.id, self.is_changed) = (kind, alert.id, true);
-        } else if !self.is_old(alert.began_ms, now_ms) && !self.alerts.iter().any(|known| known.key == alert.key) {
+        if let Some(alert) = self.update_or_read(text, now_ms).filter(|alert| !self.is_old(alert.began_ms, now_ms)) {
             self.add(alert);
         }
     }
 
-    /// Adds the questions that the relay lists, and removes the others unless the list is incomplete.
+    /// Applies an event to the known alerts. Returns the new alert that it describes, if any.
+    fn update_or_read(&mut self, text: &str, now_ms: u64) -> Option<Alert> {
+        let attrs = EventAttributes::read(text);
+        self.close_questions(text, &attrs);
+        let kind = match &*attrs.kind {
+            "attention.requested" if excludes_relay(attrs.data) => AlertKind::InTerminal,
+            "attention.requested" => AlertKind::Question,
+            "run.failed" => AlertKind::RunFailed,
+            "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
+            "session.started" => {
+                self.learn_name(text);
+                return None;
+            }
+            PRESENCE => {
+                let presence = Presence::read(text)?;
+                // The question may have been too old to add.
+                self.needs_list |= !self.apply_presence(&presence, now_ms) && !presence.is_at_desk;
+                return None;
+            }
+            _ => return None,
+        };
+        // A hook publishes its open question again after a reconnect.
+        let key = event_key(text);
+        if self.alerts.iter().any(|known| known.key == key) {
+            return None;
+        }
+        // Claude Code announces the terminal prompt that follows a timeout. That is the same question.
+        if kind == AlertKind::InTerminal && attribute(text, "subject").is_empty() {
+            if self.alerts.iter().any(|known| known.is_question_of(&attrs.session, &attrs.id)) {
+                return None;
+            }
+            let is_continued =
+                |known: &&mut Alert| known.kind == AlertKind::HandedOver && known.session == attrs.session;
+            if let Some(known) = self.alerts.iter_mut().rfind(is_continued) {
+                known.kind = kind;
+                known.other_ids.push(std::mem::replace(&mut known.id, attrs.id.to_string()));
+                self.is_changed = true;
+                return None;
+            }
+        }
+        let stated_ms = parse_zoned_time_ms(&attrs.time);
+        let began_ms = self.local_time(stated_ms, now_ms);
+        self.late += usize::from(self.phase == FeedPhase::Live && self.is_old(began_ms, now_ms));
+        let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
+        Some(Alert::read(text, kind, name, began_ms, &self.command))
+    }
+
+    /// Returns when an event happened. A live one is new unless it is too old, because the agent's clock may differ.
+    fn local_time(&self, stated_ms: Option<u64>, now_ms: u64) -> u64 {
+        let is_trusted = |time: &u64| self.phase != FeedPhase::Live || self.is_old(*time, now_ms);
+        stated_ms.filter(is_trusted).map_or(now_ms, |time| time.min(now_ms))
+    }
+
+    /// Silences a question or lets it be reported again. Returns whether the question is known.
+    fn apply_presence(&mut self, presence: &Presence, now_ms: u64) -> bool {
+        let time_ms = self.local_time(presence.time_ms, now_ms);
+        let is_named = |alert: &&mut Alert| alert.is_question_of(&presence.session, &presence.question);
+        let Some(alert) = self.alerts.iter_mut().find(is_named) else { return false };
+        set_presence(alert, presence, time_ms);
+        self.is_changed = true;
+        true
+    }
+
+    /// Notes that the relay has lost its events. The questions may still be open.
+    pub(super) fn mark_all_lost(&mut self) {
+        self.alerts.iter_mut().for_each(|alert| alert.is_lost = true);
+        self.is_changed = true;
+    }
+
+    /// Notes that the relay has delivered the event with this key.
+    pub(super) fn mark_found(&mut self, key: &str) {
+        for alert in self.alerts.iter_mut().filter(|alert| alert.is_lost && alert.key == key) {
+            alert.is_lost = false;
+            self.is_changed = true;
+        }
+    }
+
+    /// Removes the questions that a list shows to be closed, and returns their keys.
+    pub(super) fn remove_unlisted(&mut self, list: &QuestionPage) -> Vec<String> {
+        let events = list.questions.iter().flat_map(ListedQuestion::events).map(EventAttributes::read);
+        let listed: HashSet<_> = events.map(|attrs| (attrs.session, attrs.id)).collect();
+        let removed = self.alerts.extract_if(.., |alert| {
+            let is_listed = listed.contains(&(alert.session.as_str().into(), alert.id.as_str().into()));
+            alert.is_lost &= !is_listed;
+            // An agent may publish its question again after the relay's crash. That needs no second message, unless
+            // the first one is cleared.
+            let prevents_repeat =
+                alert.is_reported && alert.message_id.is_empty() && alert.kind != AlertKind::HandedOver;
+            // The relay lists no question without a session.
+            let may_be_open = is_listed || list.is_incomplete || alert.is_lost || alert.session.is_empty();
+            alert.kind.is_question() && !may_be_open && !prevents_repeat
+        });
+        removed.map(|alert| alert.key).collect()
+    }
+
+    /// Adds the questions that the relay lists. `presence` has the presence events of their sessions.
     ///
     /// The feed may be behind the list. Its older events then change nothing, because they precede the questions.
-    pub(super) fn apply_list(&mut self, list: &QuestionPage, now_ms: u64) {
-        if !list.is_incomplete {
-            let events = list.questions.iter().flat_map(ListedQuestion::events).map(EventAttributes::read);
-            let listed: HashSet<_> = events.map(|attrs| (attrs.session, attrs.id)).collect();
-            let removed = self.alerts.extract_if(.., |alert| {
-                // An agent may publish its question again after the relay's crash. That needs no second message, unless
-                // the first one is cleared.
-                let prevents_repeat =
-                    alert.is_reported && alert.message_id.is_empty() && alert.kind != AlertKind::HandedOver;
-                let is_listed = listed.contains(&(alert.session.as_str().into(), alert.id.as_str().into()));
-                alert.kind.is_question() && !is_listed && !prevents_repeat
-            });
-            if self.unlisted.len() >= ALERTS_MAX {
-                self.unlisted.clear();
-            }
-            self.unlisted.extend(removed.map(|alert| alert.key));
-        }
+    pub(super) fn add_listed(&mut self, list: &QuestionPage, presence: &[Presence], now_ms: u64) {
         // As in a replay, a question's age follows its `time`.
         let phase = std::mem::replace(&mut self.phase, FeedPhase::Replaying);
-        list.questions.iter().rev().for_each(|question| self.apply_listed(question, now_ms));
+        list.questions.iter().rev().for_each(|question| self.apply_listed(question, presence, now_ms));
         self.phase = phase;
         self.is_changed = true;
     }
 
-    /// Returns whether an event asks a question that a list has removed, and forgets the removal.
-    pub(super) fn take_unlisted(&mut self, text: &str) -> bool {
-        self.unlisted.remove(&event_key(text))
-    }
-
-    fn apply_listed(&mut self, question: &ListedQuestion, now_ms: u64) {
+    fn apply_listed(&mut self, question: &ListedQuestion, presence: &[Presence], now_ms: u64) {
         let events: Vec<_> = question.events().map(EventAttributes::read).collect();
-        let is_same = |alert: &Alert| events.iter().any(|attrs| alert.is_question_of(attrs));
-        if !self.alerts.iter().any(is_same) {
-            self.apply(&question.request, now_ms);
+        let is_same = |alert: &Alert| events.iter().any(|attrs| alert.is_question_of(&attrs.session, &attrs.id));
+        let is_own = |presence: &&Presence| {
+            events.iter().any(|attrs| attrs.session == presence.session && attrs.id == presence.question)
+        };
+        let presence = presence.iter().filter(is_own).max_by_key(|presence| presence.position);
+        let is_known = self.alerts.iter().any(is_same);
+        for text in question.events().skip(usize::from(is_known)) {
+            let Some(mut alert) = self.update_or_read(text, now_ms) else { continue };
+            if let Some(presence) = presence {
+                set_presence(&mut alert, presence, self.local_time(presence.time_ms, now_ms));
+            }
+            if alert.is_silenced || (alert.began_ms >= self.listed_from_ms && !self.is_old(alert.began_ms, now_ms)) {
+                self.add(alert);
+            }
         }
-        question.updates.iter().for_each(|update| self.apply(update, now_ms));
+        if let Some(presence) = presence {
+            self.apply_presence(presence, now_ms);
+        }
         // The payload or the update that says so may be missing from the list.
         if question.reason.as_deref() == Some("terminal")
             && let Some(alert) = self.alerts.iter_mut().find(|alert| is_same(alert))
@@ -177,9 +244,9 @@ impl Agenda {
         self.alerts.insert(self.alerts.partition_point(|known| !known.is_refused), alert);
         self.is_changed = true;
         while self.alerts.len() > ALERTS_MAX || self.alerts.iter().map(Alert::bytes).sum::<usize>() > ALERT_BYTES_MAX {
-            let worth = |alert: &Alert| (!alert.is_reported, alert.kind.is_question(), alert.began_ms);
+            let worth = |alert: &Alert| (alert.is_unsent(), alert.kind.is_question(), alert.began_ms);
             let index = (0..self.alerts.len()).min_by_key(|index| worth(&self.alerts[*index]));
-            self.dropped += u64::from(!self.alerts.remove(index.unwrap_or(0)).is_reported);
+            self.dropped += u64::from(self.alerts.remove(index.unwrap_or(0)).is_unsent());
         }
     }
 
@@ -232,8 +299,10 @@ impl Agenda {
         self.is_changed |= has_moved || self.alerts.len() != count;
     }
 
-    fn learn_name(&mut self, attrs: &EventAttributes<'_>) {
-        let Some(name) = session_name(attrs) else { return };
+    /// Remembers the name in a `session.started` event.
+    pub(super) fn learn_name(&mut self, text: &str) {
+        let attrs = EventAttributes::read(text);
+        let Some(name) = session_name(&attrs) else { return };
         if self.names.len() >= NAMES_MAX {
             let oldest = self.named - NAMES_MAX / 2;
             self.names.retain(|_, (_, named)| *named > oldest);
@@ -250,10 +319,10 @@ impl Agenda {
     pub(super) fn drop_old(&mut self, now_ms: u64) {
         let mut alerts = std::mem::take(&mut self.alerts);
         let is_kept = |alert: &Alert| {
-            alert.is_reported && now_ms.saturating_sub(alert.expires_ms.unwrap_or(alert.began_ms)) <= REPORTED_MS
+            !alert.is_unsent() && now_ms.saturating_sub(alert.expires_ms.unwrap_or(alert.began_ms)) <= REPORTED_MS
         };
         let old = alerts.extract_if(.., |alert| self.is_old(alert.began_ms, now_ms) && !is_kept(alert));
-        let unsent = old.filter(|alert| !alert.is_reported && !alert.is_expired(now_ms)).count();
+        let unsent = old.filter(|alert| alert.is_unsent() && !alert.is_expired(now_ms)).count();
         let unsent = unsent + std::mem::take(&mut self.late);
         self.alerts = alerts;
         if unsent > 0 {
@@ -273,7 +342,7 @@ impl Agenda {
                 FeedPhase::Replaying => false,
                 FeedPhase::Live => true,
             };
-            is_current && !alert.is_reported && !alert.is_expired(now_ms)
+            is_current && alert.is_unsent() && !alert.is_expired(now_ms)
         })
     }
 
@@ -299,12 +368,23 @@ impl Agenda {
     /// Returns the session and id of each new question that asks for a hold and will be reported before it expires.
     pub(super) fn take_holds(&mut self, now_ms: u64) -> Vec<(String, String)> {
         let mut holds = Vec::new();
-        for alert in self.alerts.iter_mut().filter(|_| self.phase == FeedPhase::Live) {
+        for alert in self.alerts.iter_mut().filter(|alert| self.phase == FeedPhase::Live && !alert.is_silenced) {
             if std::mem::take(&mut alert.needs_hold) && !alert.is_expired(alert.due_ms.max(now_ms)) {
                 holds.push((alert.session.clone(), alert.id.clone()));
             }
         }
         holds
+    }
+}
+
+/// Applies a presence event that happened at `time_ms` to its question, unless a later one has been applied.
+fn set_presence(alert: &mut Alert, presence: &Presence, time_ms: u64) {
+    if presence.position.epoch == alert.epoch && presence.position.seq > alert.presence_seq {
+        alert.presence_seq = presence.position.seq;
+        alert.is_silenced = presence.is_at_desk;
+        if !presence.is_at_desk {
+            alert.began_ms = alert.began_ms.max(time_ms);
+        }
     }
 }
 
@@ -344,7 +424,7 @@ mod tests {
             capture: "metadata".to_owned(),
             state: None,
         };
-        let mut agenda = Agenda::new(&command, Vec::new());
+        let mut agenda = Agenda::new(&command, Vec::new(), 0);
         agenda.set_phase(phase);
         events.iter().for_each(|members| agenda.apply(&format!(r#"{{"session":"s","seq":1,{members}}}"#), NOW));
         agenda
@@ -425,7 +505,7 @@ mod tests {
         ];
         for updates in [&[][..], &events[4..5], &events[4..]] {
             let mut agenda = agenda(FeedPhase::Live, &[]);
-            agenda.apply_list(&list(events[2], updates, None), NOW);
+            agenda.add_listed(&list(events[2], updates, None), &[], NOW);
             agenda.mark_reported(&agenda.alerts.clone(), "message");
             for members in events {
                 agenda.apply(&format!(r#"{{"session":"s",{members}}}"#), NOW);
@@ -440,8 +520,48 @@ mod tests {
     #[test]
     fn a_question_that_is_listed_as_in_the_terminal_moves_there_without_its_update() {
         let mut agenda = agenda(FeedPhase::Live, &[ASK]);
-        agenda.apply_list(&list(ASK, &[], Some("terminal")), NOW);
+        agenda.add_listed(&list(ASK, &[], Some("terminal")), &[], NOW);
         assert_eq!(due(&agenda), [AlertKind::HandedOver]);
+    }
+
+    fn presence(seq: u64, at_desk: &str) -> String {
+        format!(r#""type":"{PRESENCE}","seq":{seq},"subject":"q","data":{{"at_desk":{at_desk}}}"#)
+    }
+
+    #[test]
+    fn a_question_is_not_reported_while_its_latest_presence_is_at_the_desk() {
+        use AlertKind::{HandedOver, InTerminal, Question};
+        let [present, absent, back] = [presence(2, "true"), presence(3, "false"), presence(4, "true")];
+        let announced = r#""type":"attention.requested","seq":9,"id":"n","data":{"respond_via":["oob"]}"#;
+        let both = format!(r#"{ASK},"data":{{"respond_via":["control","oob"]}}"#);
+        let cases: [(&[&str], &[AlertKind]); 13] = [
+            (&[&both], &[Question]),
+            (&[&both, &present], &[]),
+            (&[ASK, &present, ASK], &[]),
+            (&[ASK, &present, &absent], &[Question]),
+            (&[ASK, &absent, &present], &[Question]),
+            (&[ASK, &present, &absent, &back], &[]),
+            (&[ASK, &present, &presence(3, "0")], &[]),
+            (&[ASK, &present.replace(r#""q""#, r#""other""#)], &[Question]),
+            (&[ASK, &present, TIMEOUT], &[]),
+            (&[ASK, TIMEOUT, &present, announced], &[]),
+            (&[ASK, TIMEOUT, announced, &present], &[]),
+            (&[ASK, &present, TIMEOUT, &absent], &[HandedOver]),
+            (&[ASK, &present, TIMEOUT, announced, &absent], &[InTerminal]),
+        ];
+        for (events, expected) in cases {
+            assert_eq!(due(&agenda(FeedPhase::Live, events)), expected, "{events:?}");
+        }
+    }
+
+    #[test]
+    fn a_question_that_is_silenced_beyond_the_age_limit_is_due_once_the_user_leaves() {
+        let later = NOW + 7_200_000;
+        let mut agenda = agenda(FeedPhase::Live, &[ASK, &presence(2, "true")]);
+        agenda.drop_old(later);
+        agenda.apply(&format!(r#"{{"session":"s",{}}}"#, presence(3, "false")), later);
+        agenda.drop_old(later);
+        assert_eq!(agenda.unreported(later).map(|alert| alert.due_ms).collect::<Vec<_>>(), [NOW + 5000]);
     }
 
     #[test]

@@ -44,6 +44,9 @@ pub(super) struct Alert {
     pub(super) kind: AlertKind,
     /// The id of the event that the link opens.
     pub(super) id: String,
+    /// The ids of a question's other events: its request, and the one that moved it to the terminal.
+    #[serde(default)]
+    pub(super) other_ids: Vec<String>,
     pub(super) session: String,
     pub(super) run: String,
     /// The id of the tool call that a question is about.
@@ -65,11 +68,21 @@ pub(super) struct Alert {
     pub(super) detail: String,
     /// The event, for the `json` format only.
     pub(super) event: String,
+    /// When the event happened, or when the user last left the desk. `--max-age` counts from here.
     pub(super) began_ms: u64,
     pub(super) due_ms: u64,
     pub(super) expires_ms: Option<u64>,
     pub(super) needs_hold: bool,
     pub(super) is_reported: bool,
+    /// Whether the user has reacted to the question at the desk, and has not left since.
+    #[serde(default)]
+    pub(super) is_silenced: bool,
+    /// The `seq` of the event that last set `is_silenced`.
+    #[serde(default)]
+    pub(super) presence_seq: u64,
+    /// Whether the relay has lost the question, so that its absence from a list means nothing.
+    #[serde(default)]
+    pub(super) is_lost: bool,
     /// The sequence id of the ntfy message that reported it, if that message is cleared when its questions close.
     #[serde(default)]
     pub(super) message_id: String,
@@ -103,6 +116,7 @@ impl Alert {
             key: event_key(text),
             kind,
             id: attrs.id.to_string(),
+            other_ids: Vec::new(),
             session: attrs.session.to_string(),
             run: attribute(text, "run"),
             call: attrs.cause.to_string(),
@@ -118,6 +132,9 @@ impl Alert {
             expires_ms: expires_ms.filter(|_| kind.is_question()),
             needs_hold: kind == AlertKind::Question && member("needs_hold").is_some_and(|hold| hold.kind == Kind::True),
             is_reported: false,
+            is_silenced: false,
+            presence_seq: 0,
+            is_lost: false,
             message_id: String::new(),
             is_refused: false,
         }
@@ -128,9 +145,18 @@ impl Alert {
         self.who.strip_suffix(&shown_name(&self.session))?.strip_suffix(" in ")
     }
 
-    /// Returns whether this is the question that an event asks or announces.
-    pub(super) fn is_question_of(&self, attrs: &EventAttributes<'_>) -> bool {
-        self.kind.is_question() && self.session == attrs.session && self.id == attrs.id
+    /// Returns whether this is the question that a session's event asks, moves or announces.
+    pub(super) fn is_question_of(&self, session: &str, id: &str) -> bool {
+        self.kind.is_question() && self.session == session && self.has_event(id)
+    }
+
+    fn has_event(&self, id: &str) -> bool {
+        self.id == id || self.other_ids.iter().any(|other| other == id)
+    }
+
+    /// Returns whether a message is still owed for it.
+    pub(super) const fn is_unsent(&self) -> bool {
+        !self.is_reported && !self.is_silenced
     }
 
     pub(super) fn is_expired(&self, now_ms: u64) -> bool {
@@ -154,6 +180,7 @@ impl Alert {
     pub(super) fn bytes(&self) -> usize {
         [&self.id, &self.session, &self.run, &self.call, &self.tool, &self.request, &self.event]
             .into_iter()
+            .chain(&self.other_ids)
             .map(String::len)
             .sum()
     }

@@ -4,13 +4,10 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use super::agenda::FeedPhase;
-use super::names::read_recent_starts;
-use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::backoff::Backoff;
 use crate::commands::client::error::LinkError;
-use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
+use crate::commands::client::feed::message::{CursorMark, GapReason, ServerMessage, retry_delay};
 use crate::commands::client::notice;
-use crate::commands::client::tail::recent::RecentEvents;
 use crate::commands::client::tail::subscription::TailSubscription;
 
 /// A feed that lasted this long resets the delay between reconnects.
@@ -18,6 +15,7 @@ const STABLE_TIME: Duration = Duration::from_secs(1);
 
 /// Receives a feed's events.
 pub(super) trait EventSink {
+    /// Receives an event, which may be a repetition.
     fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>>;
 
     /// Receives a cursor that covers only events which [`Self::event`] has received, and the feed's phase.
@@ -28,35 +26,22 @@ pub(super) trait EventSink {
         None
     }
 
-    /// Notes that events may be missing. If the cursor is unknown, the relay has lost all earlier events.
-    fn gap(&mut self, _is_cursor_unknown: bool) {}
-
-    /// Returns whether the sink needs an event that it has received before.
-    fn wants_repeat(&mut self, _text: &str) -> bool {
-        false
+    /// Runs before each subscription, once its cursor is known.
+    fn prepare(&mut self) -> Result<(), Box<dyn Error>> {
+        Ok(())
     }
+
+    /// Notes that events may be missing.
+    fn gap(&mut self, _reason: GapReason) {}
 }
 
 /// Passes the events after `cursor`, or else the new events, to `sink`. Returns only on a permanent failure.
-///
-/// With `wants_names`, it first passes on the events of [`read_recent_starts`].
 pub(super) fn run(
     subscription: &TailSubscription<'_>,
     cursor: Option<String>,
-    wants_names: bool,
     sink: &mut dyn EventSink,
 ) -> Result<(), Box<dyn Error>> {
-    let recent = RecentEvents::default();
-    let mut follower = CursorFollower {
-        subscription,
-        sink,
-        cursor,
-        recent,
-        wants_names,
-        is_checked: false,
-        is_lost: false,
-        retry: None,
-    };
+    let mut follower = CursorFollower { subscription, sink, cursor, is_checked: false, is_lost: false, retry: None };
     let mut backoff = Backoff::default();
     loop {
         let began = Instant::now();
@@ -87,8 +72,6 @@ struct CursorFollower<'a, 'link> {
     subscription: &'a TailSubscription<'link>,
     sink: &'a mut dyn EventSink,
     cursor: Option<String>,
-    recent: RecentEvents,
-    wants_names: bool,
     /// Whether the relay has been found to offer cursors.
     is_checked: bool,
     /// Whether the current outage has been reported.
@@ -113,25 +96,17 @@ impl CursorFollower<'_, '_> {
             None => self.subscription.open_at("now", false)?.1,
         };
         self.cursor = Some(start.clone());
-        if self.wants_names {
-            read_recent_starts(self.subscription.link, |start| self.sink.event(start))?;
-            self.wants_names = false;
-        }
+        self.sink.prepare()?;
         let (mut feed, mut cursor) = self.subscription.open_at(&start, true)?;
         let (mut phase, mut why) = (FeedPhase::Replaying, "the relay ended the stream");
         self.sink.checkpoint(&cursor, phase)?;
         loop {
             while let Some((received, parsed)) = feed.next() {
                 match &parsed {
-                    ServerMessage::Event(text) => {
-                        let attrs = EventAttributes::read(text);
-                        if self.recent.is_new(&attrs.source, &attrs.id) || self.sink.wants_repeat(text) {
-                            self.sink.event(text)?;
-                        }
-                    }
+                    ServerMessage::Event(text) => self.sink.event(text)?,
                     ServerMessage::CursorGap(reason) => {
                         notice(&format!("gap: {reason}"));
-                        self.sink.gap(memchr::memmem::find(received, b"unknown-cursor").is_some());
+                        self.sink.gap(*reason);
                     }
                     ServerMessage::Dropped(count) => notice(&format!("dropped: {count} events without a session")),
                     ServerMessage::Ending(reason) => why = reason,

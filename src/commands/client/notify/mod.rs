@@ -5,7 +5,8 @@
 //! that is answered during an outage of the destination is never sent. A third thread holds questions (`hold.rs`).
 //! A fourth clears the ntfy messages of closed questions (`clear.rs`).
 //!
-//! At a first start and after a gap, the relay's list of open questions corrects the agenda (`open_questions.rs`).
+//! The relay's list of open questions corrects the agenda after a gap, and at a first start with `--state`
+//! (`open_questions.rs`).
 //!
 //! With `--filter` there is no agenda. The first thread posts each event before it reads the next, so the backlog stays
 //! in the relay.
@@ -15,12 +16,14 @@
 mod agenda;
 mod alert;
 mod clear;
+pub(super) mod delivery_test;
 mod destination;
 mod follow;
 mod hold;
 mod message;
 mod names;
 mod open_questions;
+mod presence;
 mod state;
 
 use std::error::Error;
@@ -29,25 +32,30 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::attributes::EventAttributes;
+use super::feed::message::GapReason;
 use super::link::RelayLink;
+use super::tail::recent::RecentEvents;
 use super::tail::subscription::TailSubscription;
 use super::{interrupt, notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailWish};
 use agenda::{Agenda, FeedPhase};
 use alert::Alert;
+use delivery_test::DeliveryTestFile;
 use destination::{Destination, PostOutcome, PostRetries};
 use follow::EventSink;
 use hold::HoldRequest;
 use message::HumanMessage;
-use open_questions::{ListOutcome, ListUse, QuestionLister};
+use open_questions::{ListOutcome, QuestionLister};
+use presence::PRESENCE;
 use state::StateFile;
 
 pub(super) use destination::read_secret;
-pub(super) use state::SAVE_INTERVAL;
 
-/// The types that open or close a question, or end a run.
-const WATCHED_TYPES: [&str; 5] = ["attention.*", "run.*", "session.*", "tool.*", "delegation.subagent.stopped"];
+/// The types that open, silence or close a question, or end a run.
+const WATCHED_TYPES: [&str; 6] =
+    ["attention.*", "run.*", "session.*", "tool.*", "delegation.subagent.stopped", PRESENCE];
 
 /// How long a message for people waits for further alerts.
 const GATHER_MS: u64 = 1000;
@@ -71,16 +79,23 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
             return Ok(2);
         }
     };
-    let settings = format!("{:?} {} {}", command.format, command.capture, subscription.filter);
+    // Version 0.4.0 saved the filter without this type, and any other text would discard its unsent messages.
+    let saved_filter = subscription.filter.replace(&format!(r#","{PRESENCE}""#), "");
+    let settings = format!("{:?} {} {saved_filter}", command.format, command.capture);
     let (state, alerts) = StateFile::load(command.state.clone(), settings)?;
     let cursor = state.cursor().map(str::to_owned);
     if command.filter.is_some() {
-        follow::run(&subscription, cursor, false, &mut EventForwarder { destination, state })?;
+        follow::run(
+            &subscription,
+            cursor,
+            &mut EventForwarder { destination, state, recent: RecentEvents::default() },
+        )?;
         return Ok(0);
     }
 
-    let progress = NotifyProgress { agenda: Agenda::new(command, alerts), state, is_failing: false };
-    let notifier = Arc::new(Notifier { progress: Mutex::new(progress), changed: Condvar::new() });
+    let progress = NotifyProgress { agenda: Agenda::new(command, alerts, now_ms()), state, is_failing: false, has_test: false };
+    let test = DeliveryTestFile::of(command);
+    let notifier = Arc::new(Notifier { progress: Mutex::new(progress), changed: Condvar::new(), test });
     let holds = command.link.is_some().then(|| hold::start(Arc::clone(&link))).transpose()?;
     let (report, failure) = mpsc::channel();
     let feed_notifier = Arc::clone(&notifier);
@@ -89,8 +104,14 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     let feed_link = Arc::clone(&link);
     thread::Builder::new().name("feed".to_owned()).spawn(move || {
         let followed = TailSubscription::new(&feed_link, &wish).and_then(|subscription| {
-            let mut sink = AgendaSink { notifier: feed_notifier, holds, lister: QuestionLister::new(&subscription) };
-            follow::run(&subscription, cursor, wants_names, &mut sink)
+            let mut sink = AgendaSink {
+                notifier: feed_notifier,
+                holds,
+                lister: QuestionLister::new(&subscription, wish.capture.as_deref().unwrap_or_default()),
+                names_from: wants_names.then_some(&*feed_link),
+                recent: RecentEvents::default(),
+            };
+            follow::run(&subscription, cursor, &mut sink)
         });
         report_feed.send(followed.map_err(|error| error.to_string()))
     })?;
@@ -114,16 +135,6 @@ pub(super) fn check_settings(command: &NotifyCommand) -> Result<(), String> {
         return Err("setup sends notifications only to ntfy or Slack; run `notify --format json` yourself".to_owned());
     }
     Destination::new(command).map(drop)
-}
-
-/// Sends one test message to the command's ntfy topic or Slack webhook.
-pub(super) fn send_test(command: &NotifyCommand) -> Result<(), String> {
-    match Destination::new(command)?.post_message(&HumanMessage::test(command.link.as_ref())) {
-        PostOutcome::Delivered => Ok(()),
-        PostOutcome::Rejected(status) => Err(format!("the destination refused it with status {status}")),
-        PostOutcome::Failed { why, .. } => Err(why),
-        PostOutcome::Gone => Err("the destination is gone (status 410)".to_owned()),
-    }
 }
 
 /// Refuses combinations of flags in which one would be ignored.
@@ -158,6 +169,7 @@ fn subscription_args(command: &NotifyCommand) -> TailWish {
 struct Notifier {
     progress: Mutex<NotifyProgress>,
     changed: Condvar,
+    test: Option<DeliveryTestFile>,
 }
 
 struct NotifyProgress {
@@ -165,6 +177,8 @@ struct NotifyProgress {
     state: StateFile,
     /// Whether the last message was not delivered.
     is_failing: bool,
+    /// Whether a test of `doctor` waits for the sender.
+    has_test: bool,
 }
 
 impl Notifier {
@@ -184,6 +198,11 @@ impl Notifier {
         let mut stored_names = names::StoredNames::new(link);
         loop {
             let alerts = if is_json { self.wait_for_due(0, 1) } else { self.wait_for_due(GATHER_MS, usize::MAX) };
+            if alerts.is_empty() {
+                let is_delivered = self.test.as_ref().is_some_and(|test| test.deliver(command, destination));
+                self.lock().is_failing &= !is_delivered;
+                continue;
+            }
             let add_names = |listed: &mut [Alert]| stored_names.add_to(listed);
             let message = (!is_json).then(|| HumanMessage::new(&alerts, command.link.as_ref(), add_names));
             let began = Instant::now();
@@ -213,10 +232,14 @@ impl Notifier {
         }
     }
 
-    /// Waits until an alert has been due for `gather_ms`, and returns up to `count` due alerts.
+    /// Waits until an alert has been due for `gather_ms`, and returns up to `count` due alerts. Returns none if a
+    /// test is waiting.
     fn wait_for_due(&self, gather_ms: u64, count: usize) -> Vec<Alert> {
         let mut progress = self.lock();
         loop {
+            if std::mem::take(&mut progress.has_test) {
+                return Vec::new();
+            }
             let now = now_ms();
             progress.agenda.drop_old(now);
             let first = progress.agenda.unreported(now).map(|alert| alert.due_ms + gather_ms).min();
@@ -236,20 +259,28 @@ struct AgendaSink<'a> {
     /// `None` if messages have no link through which to answer.
     holds: Option<Sender<HoldRequest>>,
     lister: QuestionLister<'a>,
+    /// The relay, until the names of its recent sessions have been read. `None` if messages show no names.
+    names_from: Option<&'a RelayLink>,
+    /// Identifies events by their [`alert::event_key`] alone.
+    recent: RecentEvents,
 }
 
 impl AgendaSink<'_> {
-    /// Applies the relay's list of open questions. Returns its cursor, or `None` if there is no list.
+    /// Applies the relay's list of open questions if one is needed. Returns the cursor of a list that it has read.
     fn list_questions(&mut self) -> Option<String> {
+        if !self.notifier.lock().state.needs_list() {
+            return None;
+        }
         let outcome = self.lister.list();
         if matches!(outcome, ListOutcome::TryLater) {
             return None;
         }
         let mut progress = self.notifier.lock();
-        let list_use = progress.state.finish_list();
-        let ListOutcome::Listed(mut list) = outcome else { return None };
-        list.is_incomplete |= list_use == Some(ListUse::AddOnly);
-        progress.agenda.apply_list(&list, now_ms());
+        progress.state.set_needs_list(false);
+        let ListOutcome::Listed(list, presence) = outcome else { return None };
+        // An agent may publish a question again that the relay has lost.
+        progress.agenda.remove_unlisted(&list).iter().for_each(|key| self.recent.forget(key, ""));
+        progress.agenda.add_listed(&list, &presence, now_ms());
         Some(list.cursor)
     }
 }
@@ -259,27 +290,45 @@ impl EventSink for AgendaSink<'_> {
         self.list_questions()
     }
 
-    fn gap(&mut self, is_cursor_unknown: bool) {
-        let list_use = if is_cursor_unknown { ListUse::AddOnly } else { ListUse::AddAndRemove };
-        self.notifier.lock().state.request_list(list_use);
+    fn prepare(&mut self) -> Result<(), Box<dyn Error>> {
+        if let Some(link) = self.names_from {
+            names::read_recent_starts(link, |start| self.notifier.lock().agenda.learn_name(start))?;
+            self.names_from = None;
+        }
+        Ok(())
     }
 
-    fn wants_repeat(&mut self, text: &str) -> bool {
-        self.notifier.lock().agenda.take_unlisted(text)
+    fn gap(&mut self, reason: GapReason) {
+        let mut progress = self.notifier.lock();
+        progress.state.set_needs_list(true);
+        if reason == GapReason::UnknownCursor {
+            progress.agenda.mark_all_lost();
+        }
     }
 
     fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
-        self.notifier.lock().agenda.apply(text, now_ms());
+        if self.notifier.test.as_ref().is_some_and(|test| test.receive(text)) {
+            self.notifier.lock().has_test = true;
+        }
+        let key = alert::event_key(text);
+        let NotifyProgress { agenda, state, .. } = &mut *self.notifier.lock();
+        agenda.mark_found(&key);
+        if self.recent.is_new(&key, "") {
+            agenda.apply(text, now_ms());
+        }
+        if agenda.take_needs_list() {
+            state.set_needs_list(true);
+        }
         Ok(())
     }
 
     fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
         // The feed keeps its own cursor, because the list's would skip the runs that have ended in between.
-        if phase == FeedPhase::Live && self.notifier.lock().state.needs_list() {
+        if phase == FeedPhase::Live {
             self.list_questions();
         }
         let mut progress = self.notifier.lock();
-        let NotifyProgress { agenda, state, is_failing } = &mut *progress;
+        let NotifyProgress { agenda, state, is_failing, .. } = &mut *progress;
         agenda.set_phase(phase);
         for (session, question) in agenda.take_holds(now_ms()) {
             // An agent must not wait for a message that cannot be delivered.
@@ -297,10 +346,15 @@ impl EventSink for AgendaSink<'_> {
 struct EventForwarder {
     destination: Destination,
     state: StateFile,
+    recent: RecentEvents,
 }
 
 impl EventSink for EventForwarder {
     fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
+        let attrs = EventAttributes::read(text);
+        if !self.recent.is_new(&attrs.source, &attrs.id) {
+            return Ok(());
+        }
         let (key, mut retries) = (alert::event_key(text), PostRetries::default());
         while !retries.settle(self.destination.post_event(&key, text))? {}
         Ok(())

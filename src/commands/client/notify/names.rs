@@ -30,16 +30,14 @@ fn query() -> String {
 }
 
 /// Passes the last `session.started` of each recent session to `on_start`, the oldest first.
-pub(super) fn read_recent_starts(
-    link: &RelayLink,
-    mut on_start: impl FnMut(&str) -> Result<(), Box<dyn Error>>,
-) -> Result<(), Box<dyn Error>> {
+pub(super) fn read_recent_starts(link: &RelayLink, mut on_start: impl FnMut(&str)) -> Result<(), Box<dyn Error>> {
     match link.get(&format!("/history?{}&limit={RECENT_SESSIONS}", query())) {
         Ok(page) => {
             let sessions = value_at(&page, 0).and_then(|page| page.member("sessions"));
             let sessions = sessions.into_iter().flat_map(|list| list.elements());
             let starts: Vec<_> = sessions.filter_map(|session| session.member("latest")).collect();
-            starts.iter().rev().try_for_each(|start| on_start(start.text))
+            starts.iter().rev().for_each(|start| on_start(start.text));
+            Ok(())
         }
         // A proxy may forward the event endpoints but not this one. A replay is then the only source of names.
         Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => {
@@ -48,7 +46,7 @@ pub(super) fn read_recent_starts(
             while feed.wait()? {
                 while let Some((_, parsed)) = feed.next() {
                     if let ServerMessage::Event(text) = parsed {
-                        on_start(&text)?;
+                        on_start(&text);
                     }
                 }
             }

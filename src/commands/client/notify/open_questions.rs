@@ -1,32 +1,30 @@
 //! Reads the relay's list of open questions, which `notify` needs at its first start and after a gap.
+//! It adds what the list lacks from `/history`: large payloads, and whether the user is at the desk.
 //!
 //! A failure never stops `notify`, because some proxies answer 503 for every path that they do not forward.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
 use super::agenda::{ALERT_BYTES_MAX, ALERTS_MAX};
+use super::alert::event_key;
+use super::presence::{PRESENCE, Presence};
+use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
 use crate::commands::client::notice;
 use crate::commands::client::question_pages::{NO_ROUTE, QuestionPage};
 use crate::commands::client::tail::subscription::TailSubscription;
+use crate::commands::http::percent_encode;
+use crate::wire::json::{quoted, value_at};
 
 /// The shortest time between a failed request and the next one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
-/// How the next list may change the agenda. After several gaps, the greatest value applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum ListUse {
-    AddAndRemove,
-    /// The relay has lost its events, so a question that it does not list may still be open.
-    AddOnly,
-}
+/// How long `/history` is read for one list. The remaining, older questions are then reported as they are listed.
+const HISTORY_TIME: Duration = Duration::from_secs(5);
 
 pub(super) enum ListOutcome {
-    /// All pages, joined into one.
-    Listed(QuestionPage),
+    /// All pages, joined into one, and the presence events of their sessions.
+    Listed(QuestionPage, Vec<Presence>),
     NoRoute,
     /// The request failed, now or recently.
     TryLater,
@@ -34,12 +32,14 @@ pub(super) enum ListOutcome {
 
 pub(super) struct QuestionLister<'a> {
     subscription: &'a TailSubscription<'a>,
+    /// The subscription's capture ceiling.
+    capture: &'a str,
     failed_at: Option<Instant>,
 }
 
 impl<'a> QuestionLister<'a> {
-    pub(super) const fn new(subscription: &'a TailSubscription<'a>) -> Self {
-        Self { subscription, failed_at: None }
+    pub(super) const fn new(subscription: &'a TailSubscription<'a>, capture: &'a str) -> Self {
+        Self { subscription, capture, failed_at: None }
     }
 
     pub(super) fn list(&mut self) -> ListOutcome {
@@ -47,12 +47,16 @@ impl<'a> QuestionLister<'a> {
             return ListOutcome::TryLater;
         }
         match self.read_pages() {
-            Ok(Some(list)) => {
+            Ok(Some(mut list)) => {
                 self.failed_at = None;
                 if list.is_incomplete {
                     notice("too many questions are open to list them all, so some may not be reported");
                 }
-                ListOutcome::Listed(list)
+                let mut presence = Vec::new();
+                if let Err(error) = self.read_details(&mut list, &mut presence) {
+                    notice(&format!("cannot read the details of the listed questions: {error}"));
+                }
+                ListOutcome::Listed(list, presence)
             }
             Ok(None) => {
                 notice(&format!("questions that notify has missed are not reported, because {NO_ROUTE}"));
@@ -83,5 +87,40 @@ impl<'a> QuestionLister<'a> {
             list.next = page.next;
         }
         Ok(Some(list))
+    }
+
+    /// Restores the payloads of truncated requests and reads the presence events, as far as the relay retains them.
+    fn read_details(&self, list: &mut QuestionPage, presence: &mut Vec<Presence>) -> Result<(), LinkError> {
+        let began = Instant::now();
+        let mut sessions = HashSet::new();
+        let mut restored_bytes = 0;
+        for question in &mut list.questions {
+            if began.elapsed() >= HISTORY_TIME {
+                return Err(LinkError::Timeout("the relay is too slow to read them all".to_owned()));
+            }
+            let attrs = EventAttributes::read(&question.request);
+            if sessions.insert(attrs.session.to_string()) {
+                let events = self.read_events(&attrs.session, "type", PRESENCE)?;
+                presence.extend(events.iter().filter_map(|event| Presence::read(event)));
+            }
+            if question.is_truncated && restored_bytes < ALERT_BYTES_MAX {
+                let key = event_key(&question.request);
+                let events = self.read_events(&attrs.session, "id", &attrs.id)?;
+                if let Some(request) = events.into_iter().find(|event| event_key(event) == key) {
+                    restored_bytes += request.len();
+                    question.request = request;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the latest page of a session's events whose `attribute` has this value.
+    fn read_events(&self, session: &str, attribute: &str, value: &str) -> Result<Vec<String>, LinkError> {
+        let filter = percent_encode(&format!(r#"{{"{attribute}":{}}}"#, String::from_utf8_lossy(&quoted(value))));
+        let target = format!("/history?session={}&filter={filter}&capture={}", percent_encode(session), self.capture);
+        let page = self.subscription.link.get_within(&target, HISTORY_TIME)?;
+        let events = value_at(&page, 0).and_then(|page| page.member("events"));
+        Ok(events.into_iter().flat_map(|list| list.elements()).map(|event| event.text.to_owned()).collect())
     }
 }

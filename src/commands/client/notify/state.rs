@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::alert::Alert;
-use super::open_questions::ListUse;
 use crate::base::text;
 use crate::commands::client::notice;
 
@@ -22,7 +21,7 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of messages that are still to be cleared. Above it, the oldest is left on the phone.
 const UNCLEARED_MAX: usize = 1000;
 /// How often the file is written if only the cursor moves. An older cursor just repeats events that changed nothing.
-pub(in crate::commands::client) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 struct SavedNotifyState<'a> {
@@ -34,7 +33,7 @@ struct SavedNotifyState<'a> {
     #[serde(default)]
     uncleared: Cow<'a, [String]>,
     #[serde(default)]
-    pending_list: Option<ListUse>,
+    needs_list: bool,
 }
 
 pub(super) struct StateFile {
@@ -43,39 +42,34 @@ pub(super) struct StateFile {
     cursor: Option<String>,
     /// The sequence ids of the ntfy messages that are still to be cleared, oldest first.
     uncleared: Vec<String>,
-    /// Set if events before the cursor were missed, and the open questions have not been listed since.
-    pending_list: Option<ListUse>,
+    /// Whether events before the cursor were missed, and the open questions have not been listed since.
+    needs_list: bool,
     saved_at: Option<Instant>,
 }
 
 impl StateFile {
     /// Returns whether the open questions must be listed.
-    pub(super) fn needs_list(&self) -> bool {
-        self.pending_list.is_some()
+    pub(super) const fn needs_list(&self) -> bool {
+        self.needs_list
     }
 
-    /// Notes that events were missed, so the open questions must be listed.
-    pub(super) fn request_list(&mut self, list_use: ListUse) {
-        self.pending_list = self.pending_list.max(Some(list_use));
-    }
-
-    /// Notes that the open questions have been listed. Returns how the list may be used.
-    pub(super) fn finish_list(&mut self) -> Option<ListUse> {
-        self.pending_list.take()
+    pub(super) const fn set_needs_list(&mut self, needs_list: bool) {
+        self.needs_list = needs_list;
     }
 
     /// Opens the file, and returns its alerts. A missing or empty file means that this is the first run.
     pub(super) fn load(path: Option<PathBuf>, settings: String) -> io::Result<(Self, Vec<Alert>)> {
         let saved = path.as_deref().map(read).transpose()?.flatten();
-        let pending_list = saved.as_ref().map_or(Some(ListUse::AddAndRemove), |saved| saved.pending_list);
-        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), pending_list, saved_at: None };
+        // Without a file, every start would report the same questions again.
+        let needs_list = saved.as_ref().map_or(path.is_some(), |saved| saved.needs_list);
+        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), needs_list, saved_at: None };
         let Some(saved) = saved else { return Ok((this, Vec::new())) };
         this.cursor = Some(saved.cursor);
         if saved.settings == this.settings {
             this.uncleared = saved.uncleared.into_owned();
             return Ok((this, saved.alerts.into_owned()));
         }
-        let unsent = saved.alerts.iter().filter(|alert| !alert.is_reported).count();
+        let unsent = saved.alerts.iter().filter(|alert| alert.is_unsent()).count();
         if unsent > 0 {
             notice(&format!("dropped {unsent} unsent notifications, because they were saved with different flags"));
         }
@@ -117,7 +111,7 @@ impl StateFile {
             settings,
             alerts: alerts.into(),
             uncleared,
-            pending_list: self.pending_list,
+            needs_list: self.needs_list,
         };
         let json = simd_json::to_vec(&saved).map_err(io::Error::other)?;
         let mut next = path.as_os_str().to_owned();

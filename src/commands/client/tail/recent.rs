@@ -27,6 +27,11 @@ impl RecentEvents {
         }
         true
     }
+
+    /// Makes an event unknown again.
+    pub(in crate::commands::client) fn forget(&mut self, source: &str, id: &str) {
+        self.seen.remove(&self.hasher.hash_one((source, id)));
+    }
 }
 
 #[cfg(test)]
