@@ -3,6 +3,8 @@
 //! They run only in a network namespace that has nothing but loopback, with an empty environment and a temporary home
 //! directory. `AEP_AGENTS` names a directory with the programs `qwen`, `gemini` and `node`.
 
+mod failures;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
@@ -106,6 +108,13 @@ fn absence_from_qwen_code_inside_the_network_namespace() {
 
 /// Starts Qwen Code in an approval `mode`, with hooks that have these `flags`.
 fn start_qwen_code(mode: &str, flags: &[&str]) -> (TerminalAgent, ScriptedModel) {
+    let (model, settings, program) = qwen_code(mode);
+    let line = format!("{program} -i go");
+    (TerminalAgent::start("qwen-code", flags, &line, |home| add_settings(home, ".qwen", settings)), model)
+}
+
+/// Starts a model for Qwen Code. Returns it with the agent's settings and the start of its shell command.
+fn qwen_code(mode: &str) -> (ScriptedModel, Value, String) {
     let model = ScriptedModel::start(|request| {
         let is_turn = request["stream"] == true && request["tools"].to_string().contains("run_shell_command");
         (!is_turn).then(|| qwen_reply(&json!({"content": "done"}), "stop"))
@@ -117,9 +126,8 @@ fn start_qwen_code(mode: &str, flags: &[&str]) -> (TerminalAgent, ScriptedModel)
         "general": {"enableAutoUpdate": false},
         "tools": {"approvalMode": mode},
     });
-    let line =
-        format!("OPENAI_API_KEY=x OPENAI_BASE_URL=http://{}/v1 OPENAI_MODEL=mock-model qwen -i go", model.address);
-    (TerminalAgent::start("qwen-code", flags, &line, |home| add_settings(home, ".qwen", settings)), model)
+    let program = format!("OPENAI_API_KEY=x OPENAI_BASE_URL=http://{}/v1 OPENAI_MODEL=mock-model qwen", model.address);
+    (model, settings, program)
 }
 
 fn qwen_reply(delta: &Value, finish: &str) -> ModelReply {
@@ -139,7 +147,8 @@ fn qwen_command(command: &str) -> ModelReply {
     qwen_call("run_shell_command", &json!({"command": command, "is_background": false}))
 }
 
-fn gemini_cli_inside_the_network_namespace() {
+/// Starts a model that makes Gemini CLI create `hello.txt`. Returns what [`qwen_code`] returns.
+fn gemini_cli() -> (ScriptedModel, Value, String) {
     let model = ScriptedModel::start(|request| {
         let part = if request["contents"].to_string().contains("functionResponse") {
             json!({"text": "done"})
@@ -156,7 +165,13 @@ fn gemini_cli_inside_the_network_namespace() {
         "general": {"enableAutoUpdate": false, "enableAutoUpdateNotification": false},
         "model": {"name": "gemini-2.5-flash"},
     });
-    let line = format!("GEMINI_API_KEY=x GOOGLE_GEMINI_BASE_URL=http://{} gemini -i go", model.address);
+    let program = format!("GEMINI_API_KEY=x GOOGLE_GEMINI_BASE_URL=http://{} gemini", model.address);
+    (model, settings, program)
+}
+
+fn gemini_cli_inside_the_network_namespace() {
+    let (_model, settings, program) = gemini_cli();
+    let line = format!("{program} -i go");
     let mut agent = TerminalAgent::start("gemini-cli", HELD, &line, |home| add_settings(home, ".gemini", settings));
 
     let question = agent.next("attention.requested");

@@ -1,7 +1,8 @@
 //! `aep-relay setup` and `aep-relay doctor` in temporary home directories without a service manager.
 //! `codex/setup.rs` runs them with the real systemd.
 
-mod doctor;
+pub mod doctor;
+mod failures;
 mod launchd;
 
 use std::collections::BTreeMap;
@@ -65,7 +66,10 @@ impl Machine {
 
     /// Starts the command with `flag` that `setup` has printed.
     fn start(&self, printed: &str, flag: &str) -> Program {
-        let line = printed.lines().find(|line| line.starts_with("  '") && line.contains(flag)).unwrap();
+        let line = printed
+            .lines()
+            .find(|line| (line.starts_with("  '") || line.starts_with("  env ")) && line.contains(flag))
+            .unwrap();
         Program::start(&mut self.shell(line))
     }
 
@@ -103,7 +107,16 @@ pub fn failed(output: Output, explanation: &str) {
     assert!(output.status.code() == Some(1) && printed.contains(explanation), "{explanation:?}: {output:?}");
 }
 
-fn write_script(path: &Path, script: &str) {
+/// Puts the program in `directory`, and returns its path. It can be a hard link, so delete it instead of changing it.
+pub fn install_program(directory: &Path) -> PathBuf {
+    fs::create_dir_all(directory).unwrap();
+    let built = env!("CARGO_BIN_EXE_aep-relay");
+    let program = directory.join("aep-relay");
+    fs::hard_link(built, &program).or_else(|_| fs::copy(built, &program).map(drop)).unwrap();
+    program
+}
+
+pub fn write_script(path: &Path, script: &str) {
     // A shell writes the file. A descriptor of this process could leak into another test's child, and Linux does not
     // run a file that is open for writing.
     let write = r#"mkdir -p "${1%/*}" && printf '#!/bin/sh\n%s\n' "$2" >"$1" && chmod +x "$1""#;
@@ -131,15 +144,15 @@ fn setup_lists_every_file_that_it_changes_and_remove_undoes_them() {
         assert_eq!(file.permissions().mode() & 0o777, 0o600);
     }
     assert!(!printed.contains(&machine.token()) && !printed.contains("secret-topic"), "{printed}");
-    assert!(machine.read(".qwen/settings.json").contains(" --capture redacted --wait-while-away\""));
+    assert!(machine.read(".qwen/settings.json").contains(" --capture redacted --wait-while-away --interactive-only "));
 
     assert!(succeeded(machine.run(&["setup"])).contains("up to date"));
     assert_eq!(machine.files(), files);
 
     succeeded(machine.run(&["setup", "--remove"]));
     assert_eq!(machine.read(".qwen/settings.json"), settings);
-    let kept = [".config/aep-relay/relay.toml", ".config/aep-relay/token", ".qwen/settings.json"];
-    assert_eq!(machine.files().into_keys().collect::<Vec<_>>(), kept.map(PathBuf::from));
+    let kept = ["bin/aep-relay", "relay.toml", "token"].map(|name| Path::new(".config/aep-relay").join(name));
+    assert_eq!(machine.files().into_keys().collect::<Vec<_>>(), [&kept[..], &[".qwen/settings.json".into()]].concat());
     assert!(succeeded(machine.run(&["setup", "--remove"])).contains("nothing to remove"));
 }
 
@@ -164,7 +177,7 @@ fn running_setup_again_changes_only_the_choices_that_are_given() {
     assert!(printed.contains("--finished") && !printed.contains("--link"), "{printed}");
     for settings in [".qwen/settings.json", ".claude/settings.json"] {
         let command = machine.hook_command(settings);
-        assert!(command.contains(&other.to_string()) && command.ends_with("token' --keep-pii"), "{command}");
+        assert!(command.contains(&other.to_string()) && command.ends_with("token' --keep-pii || exit 1"), "{command}");
     }
 
     assert!(!succeeded(machine.run(&["setup", "--no-notify", "--agent=claude-code"])).contains("--finished"));
@@ -190,7 +203,7 @@ fn existing_hooks_keep_their_flags_and_hooks_for_another_relay_are_left_alone() 
     );
     let command = machine.hook_command(".qwen/settings.json");
     assert!(command.contains("/bin/aep-relay' hook qwen-code"), "{command}");
-    assert!(command.ends_with(r"token' --machine 'Ada'\''s laptop' --wait-unattended 1s"), "{command}");
+    assert!(command.ends_with(r"token' --machine 'Ada'\''s laptop' --wait-unattended 1s || exit 1"), "{command}");
     succeeded(machine.run(&["setup", "--remove"]));
     assert_eq!((machine.token(), machine.read(".claude/settings.json")), (token, team));
 }
@@ -317,12 +330,7 @@ fn client_commands_send_the_token_of_setup_only_to_its_relay() {
 fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
     let machine = Machine::new();
     let at = |path: &str| machine.home.0.join(path);
-    let install = |directory: &str| {
-        fs::create_dir_all(at(directory)).unwrap();
-        let (built, program) = (env!("CARGO_BIN_EXE_aep-relay"), at(directory).join("aep-relay"));
-        fs::hard_link(built, &program).or_else(|_| fs::copy(built, &program).map(drop)).unwrap();
-        program
-    };
+    let install = |directory: &str| install_program(&at(directory));
     let launch = |path: &Path| {
         let mut launcher = machine.home.command(at(".config/aep-relay/bin/aep-relay"));
         launcher.env("PATH", path).arg("--version").output().unwrap()
@@ -368,7 +376,7 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
     assert_eq!(fs::read_link(at(".config/aep-relay/libexec/aep-relay")).unwrap(), program.canonicalize().unwrap());
     assert_eq!(machine.read(".qwen/settings.json"), hooks);
 
-    // Without the program, the launcher must not find itself, or exit with the status 2 that blocks an agent's tool.
+    // Without the program, the launcher must not find itself.
     fs::remove_file(program).unwrap();
     assert_eq!(launch(&at(".config/aep-relay/bin")).status.code(), Some(127));
 }

@@ -32,6 +32,9 @@ pub(super) struct SetupChoices {
     pub(super) link: Option<String>,
     /// The user's flags for `notify`. `None` if notifications are off.
     pub(super) notify_flags: Option<Vec<String>>,
+    /// The names and values of the variables that `notify` gets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) notify_environment: Vec<(String, String)>,
 }
 
 impl SetupChoices {
@@ -44,6 +47,7 @@ impl SetupChoices {
             hook_flags: None,
             link: None,
             notify_flags: None,
+            notify_environment: Vec::new(),
         }
     }
 

@@ -1,5 +1,7 @@
 //! From an empty home directory through `setup` to an approval on a phone, with the real systemd, ntfy and Codex.
 
+mod scripted;
+
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
@@ -11,6 +13,7 @@ use crate::devtools::Page;
 use crate::hooks::{Home, PATIENT};
 use crate::namespace::assert_isolated;
 use crate::notify::Ntfy;
+use crate::setup::doctor::TlsDestination;
 use crate::setup::{failed, in_terminal, succeeded};
 use crate::support::*;
 
@@ -166,6 +169,20 @@ fn inside_the_network_namespace() {
     }
     succeeded(run(&["setup"]));
     succeeded(run(&["doctor"]));
+
+    // The service gets a private CA from the shell that runs setup, and doctor notices if it has lost it.
+    let mut destination = TlsDestination::start();
+    let ca = data.join("ca.pem");
+    fs::copy(Certificate::ca(), &ca).unwrap();
+    let run_with_ca =
+        |arguments: &[&str]| as_user(home.aep_relay(arguments)).env("SSL_CERT_FILE", &ca).output().unwrap();
+    succeeded(run_with_ca(&["setup", &destination.flag("agents")]));
+    destination.expect("Test notification");
+    let unit = home.0.join(".config/systemd/user/aep-relay-notify.service");
+    fs::write(&unit, fs::read_to_string(&unit).unwrap().replace("Environment=", "#")).unwrap();
+    succeeded(systemctl(&["daemon-reload"]).unwrap());
+    succeeded(systemctl(&["restart", "aep-relay-notify"]).unwrap());
+    failed(run_with_ca(&["doctor"]), "notify cannot deliver");
 
     succeeded(run(&["setup", "--remove"]));
     failed(run(&["roster"]), "does not answer");

@@ -37,7 +37,10 @@ fn installing_keeps_other_settings_and_can_be_repeated_and_undone() {
         let [group] = settings["hooks"]["PermissionRequest"].as_array().unwrap().as_slice() else {
             panic!("{settings}")
         };
-        assert!(group["hooks"][0]["command"].as_str().unwrap().ends_with(" --wait 20m --keep-pii"), "{group}");
+        assert!(
+            group["hooks"][0]["command"].as_str().unwrap().ends_with(" --wait 20m --keep-pii || exit 1"),
+            "{group}"
+        );
         assert!(group["hooks"][0]["timeout"].as_u64() > Some(1200), "{group}");
         edit(&home, &["install", "claude-code", URL]);
         assert_eq!(read(), installed);
@@ -45,6 +48,39 @@ fn installing_keeps_other_settings_and_can_be_repeated_and_undone() {
         edit(&home, &["uninstall", "claude-code"]);
         assert_eq!(read(), original);
         assert!(link.is_symlink() && fs::metadata(&path).unwrap().permissions().mode() & 0o777 == 0o640);
+    }
+}
+
+#[test]
+fn only_a_plain_call_of_the_hook_is_ours_and_a_wrapped_one_is_not_repeated() {
+    let home = Home::new();
+    let path = home.0.join("settings.json");
+    let ours = [
+        "/old/aep-relay hook codex",
+        "aep-relay hook codex --url http://127.0.0.1:8787 || true",
+        r"'/a (b)/it'\''s/aep-relay' hook codex --machine 'a;b|c' || exit 1",
+    ];
+    let wrappers = [
+        "aep-relay hook codex --url http://127.0.0.1:8787 2>>log",
+        "aep-relay hook codex --keep-pii; ./policy",
+        "aep-relay hook codex | tee log",
+        "aep-relay hook codex || ./alert",
+        "./policy&&aep-relay hook codex",
+        "'/my policy' && '/my tools/aep-relay' hook codex",
+        "env A=1 aep-relay hook codex",
+        "sh -c 'aep-relay hook codex'",
+    ];
+    let unrelated = ["/bin/logged-aep-relay hook codex", "aep-relay pub --type run.finished", "lint"];
+    for command in [&ours[..], &wrappers, &unrelated].concat() {
+        let original = json!({"hooks": {"Stop": [{"hooks": [{"type": "command", "command": command}]}]}}).to_string();
+        fs::write(&path, &original).unwrap();
+        let printed = edit(&home, &["install", "codex", URL, "--no-check", "--settings=settings.json"]);
+        let settings: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        let groups = settings["hooks"]["Stop"].as_array().unwrap();
+        assert_eq!(groups.len(), if unrelated.contains(&command) { 2 } else { 1 }, "{command}");
+        assert_eq!(printed.contains("run aep-relay for Stop"), wrappers.contains(&command), "{command}");
+        edit(&home, &["uninstall", "codex", "--settings=settings.json"]);
+        assert_eq!(fs::read_to_string(&path).unwrap(), if ours.contains(&command) { "{}" } else { &original });
     }
 }
 

@@ -1,10 +1,147 @@
 //! `doctor` names each broken part of a setup, with its remedy.
 
-use std::time::SystemTime;
-
 use super::*;
 use crate::notify::Ntfy;
 use crate::support::require;
+
+/// Prints its port, and then each message. The topic `busy` is told to wait for an hour.
+const DESTINATION: &str = r#"
+import http.server, ssl, sys
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["content-length"])).decode()
+        print(body, flush=True)
+        self.send_response(429 if '"busy"' in body else 200)
+        self.send_header("Retry-After", "3600")
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+server = http.server.HTTPServer(("127.0.0.1", 0), Handler)
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain(sys.argv[1], sys.argv[2])
+server.socket = context.wrap_socket(server.socket, server_side=True)
+print(server.server_port, flush=True)
+server.serve_forever()
+"#;
+
+/// A stand-in for an ntfy server whose certificate comes from a private CA.
+pub struct TlsDestination {
+    server: Program,
+    port: String,
+}
+
+impl TlsDestination {
+    pub fn start() -> Self {
+        let Certificate { cert, key } = Certificate::shared();
+        let mut server =
+            Program::start(Command::new(require::program("python3")).args(["-c", DESTINATION]).args([cert, key]));
+        Self { port: server.line(), server }
+    }
+
+    pub fn flag(&self, topic: &str) -> String {
+        format!("--notify=https://127.0.0.1:{}/{topic}", self.port)
+    }
+
+    /// Asserts that the next message contains `text`.
+    #[track_caller]
+    pub fn expect(&mut self, text: &str) {
+        let message = self.server.line();
+        assert!(message.contains(text), "{message}");
+    }
+}
+
+/// A set-up machine with a running relay, whose user's shell trusts the destination's CA.
+struct PrivateCaMachine {
+    destination: TlsDestination,
+    _relay: Program,
+    /// What `setup` has printed.
+    printed: String,
+    machine: Machine,
+}
+
+impl PrivateCaMachine {
+    fn new(topic: &str, notify_flags: &str) -> Self {
+        let machine = Machine::new();
+        let destination = TlsDestination::start();
+        fs::copy(Certificate::ca(), machine.home.0.join("ca.pem")).unwrap();
+        let mut setup = machine.home.aep_relay(&["setup", &machine.port_flag(), &destination.flag(topic)]);
+        setup.args(["--hook-flags", PATIENT, "--notify-flags", notify_flags]).env("SSL_CERT_FILE", "ca.pem");
+        let printed = succeeded(setup.output().unwrap());
+        Self { destination, _relay: machine.start_relay(&printed), printed, machine }
+    }
+
+    fn start_notifier(&self) -> Program {
+        self.machine.start(&self.printed, "--to-file")
+    }
+
+    fn doctor(&self) -> Output {
+        self.machine.home.aep_relay(&["doctor"]).env("SSL_CERT_FILE", "ca.pem").output().unwrap()
+    }
+
+    fn publish(&self, session: &str, kind: &str) {
+        succeeded(self.machine.run(&["pub", &self.machine.port_flag(), "--session", session, "--type", kind]));
+    }
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn doctor_tests_the_running_notifier_with_its_own_environment_and_destination() {
+    let mut user = PrivateCaMachine::new("agents", "");
+    let ca = user.machine.home.0.canonicalize().unwrap().join("ca.pem");
+    let variable = format!("env 'SSL_CERT_FILE={}' ", ca.display());
+    assert!(user.printed.contains(&variable), "{}", user.printed);
+
+    let without_ca = user.machine.start(&user.printed.replace(&variable, ""), "--to-file");
+    failed(user.doctor(), "its TLS certificate is not trusted; name its CA in SSL_CERT_FILE. This shell can");
+    user.destination.expect("Test notification");
+    drop(without_ca);
+
+    // Only the service needs the CA.
+    let _notifier = user.start_notifier();
+    assert!(!succeeded(user.machine.run(&["doctor"])).contains("note "));
+    user.destination.expect("Test notification");
+    assert!(!succeeded(user.machine.run(&["questions", &user.machine.port_flag()])).contains("doctor"));
+
+    // Without a request of `doctor`, its event sends nothing.
+    user.publish("aep-relay-doctor-notify", "session.ended");
+    user.publish("work", "run.failed");
+    user.destination.expect("1 run failed");
+
+    let url = user.machine.read(".config/aep-relay/notify.url");
+    fs::write(user.machine.home.0.join(".config/aep-relay/notify.url"), url.replace("agents", "other")).unwrap();
+    failed(user.doctor(), "notify still uses an earlier URL");
+
+    // A shell without the variable keeps it, until its file is gone.
+    succeeded(user.machine.run(&["setup"]));
+    assert!(user.machine.read(".config/aep-relay/setup.json").contains("ca.pem"));
+    fs::remove_file(ca).unwrap();
+    assert!(!succeeded(user.machine.run(&["setup"])).contains("SSL_CERT_FILE"));
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn doctor_tests_a_notifier_with_filters_and_names_what_they_leave_out() {
+    let mut user = PrivateCaMachine::new("agents", "--session=work --agent qwen --after 50m");
+    let _notifier = user.start_notifier();
+    let checked = succeeded(user.doctor());
+    user.destination.expect("Test notification");
+    for note in ["--agent leaves out qwen-code", "--session leaves out", "--after delays each question by 50m"] {
+        assert!(checked.contains(note), "{checked}");
+    }
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
+    let mut user = PrivateCaMachine::new("busy", "");
+    let _notifier = user.start_notifier();
+    failed(user.doctor(), "status 429");
+    user.publish("work", "run.failed");
+    // The notifier and then `doctor` have each tried a test.
+    for message in ["Test notification", "Test notification", "1 run failed"] {
+        user.destination.expect(message);
+    }
+    failed(user.doctor(), "notify sends nothing");
+}
 
 #[test]
 #[ignore = "needs ntfy"]
@@ -56,11 +193,9 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     let mut notifier = machine.start(&printed, "--to-file");
     expect_problem("the test notification was not delivered");
     let mut ntfy = Ntfy::start(ntfy_address);
-    assert!(succeeded(machine.run(&["doctor"])).contains("ok       notify follows the relay"));
+    assert!(succeeded(machine.run(&["doctor"])).contains("ok       notify has received an event"));
     assert_eq!(ntfy.message()["title"], "Test notification");
 
     notifier.kill();
-    let state = fs::File::open(machine.home.0.join(".local/state/aep-relay/notify.json")).unwrap();
-    state.set_modified(SystemTime::UNIX_EPOCH).unwrap();
     expect_problem("notify does not follow the relay");
 }

@@ -1,5 +1,6 @@
 //! The macOS path of `setup`, with a script in place of `launchctl`. Python reads the property lists.
 
+use super::doctor::TlsDestination;
 use super::*;
 use crate::support::require;
 
@@ -15,6 +16,9 @@ bootstrap)
 import os, plistlib, sys
 job = plistlib.load(open(sys.argv[1], "rb"))
 assert job["RunAtLoad"] and job["KeepAlive"] and sys.argv[1].endswith("/" + job["Label"] + ".plist")
+assert job["ProcessType"] == "Interactive"
+os.environ.pop("SSL_CERT_FILE", None)
+os.environ.update(job["EnvironmentVariables"])
 os.dup2(os.open(job["StandardErrorPath"], os.O_WRONLY | os.O_CREAT), 2)
 os.execv(job["ProgramArguments"][0], job["ProgramArguments"])' "$3" >/dev/null 2>&1 &
     echo $! >"$HOME/$(basename "$3" .plist).pid" ;;
@@ -28,7 +32,7 @@ impl Mac {
         let path = format!("{}/bin:{}", self.0.home.0.display(), std::env::var("PATH").unwrap());
         let mut command = self.0.home.aep_relay(arguments);
         command.env("TEST_AEP_FALLBACKS", "1").env("PATH", path).env("XDG_DATA_HOME", self.0.home.0.join("R&D <x>"));
-        command.output().unwrap()
+        command.env("SSL_CERT_FILE", Certificate::ca()).output().unwrap()
     }
 }
 
@@ -48,8 +52,11 @@ fn on_macos_setup_loads_and_removes_a_launchd_agent() {
     write_script(&machine.home.0.join("bin/launchctl"), LAUNCHCTL);
 
     let hook_flags = format!("--hook-flags={PATIENT}");
-    let printed = succeeded(mac.run(&["setup", &machine.port_flag(), "--agent=qwen-code", &hook_flags]));
+    let mut destination = TlsDestination::start();
+    let notify = destination.flag("agents");
+    let printed = succeeded(mac.run(&["setup", &machine.port_flag(), "--agent=qwen-code", &hook_flags, &notify]));
     assert!(printed.contains("The relay is running"), "{printed}");
+    destination.expect("Test notification");
     assert!(machine.home.0.join("R&D <x>/aep-relay/history.db").exists());
     assert!(succeeded(mac.run(&["doctor"])).contains("the service aep-relay is running"));
     assert!(!machine.read("Library/Logs/aep-relay.log").contains(&machine.token()));

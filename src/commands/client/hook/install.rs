@@ -39,6 +39,7 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
         (!is_accepted).then_some(start).into_iter().chain([open, agents::start_advice(command.agent).to_owned()]);
     let mut lines =
         vec![format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display())];
+    lines.extend(file.wrapper_note()?);
     lines.extend(is_accepted.then(|| format!("The relay at {url} lets the token publish.")));
     lines.extend([String::new(), "Next steps:".to_owned()]);
     lines.extend(steps.zip(1..).map(|(step, number)| format!("  {number}. {step}")));
@@ -78,7 +79,8 @@ pub(super) fn uninstall(command: &HookCommand) -> HookResult<()> {
     let file = HookSettingsFile::read(command.agent, command.settings.clone())?;
     let (path, is_changed) = (&file.path, file.write(file.without_hooks()?.as_deref())?);
     let outcome = if is_changed { "Removed the hooks from" } else { "There are no aep-relay hooks in" };
-    Ok(writeln!(io::stdout(), "{outcome} {}.", printable(&path.to_string_lossy()))?)
+    let mut lines = [format!("{outcome} {}.", path.display())].into_iter().chain(file.wrapper_note()?);
+    Ok(lines.try_for_each(|line| writeln!(io::stdout(), "{}", printable(&line)))?)
 }
 
 /// The file from which the hooks read their token.

@@ -1,27 +1,38 @@
 //! Adds and removes our handlers in the JSON of an agent's settings. Edits splice the text, so everything else keeps
 //! its bytes, and removing the handlers restores the earlier text.
+//!
+//! Codex remembers which handlers are trusted or disabled by their positions, so no edit may move one of the user's.
 
 mod comments;
+pub(super) mod shell_command;
 
 use std::ops::Range;
 
 use super::mapping::text_of;
 use super::question::elements;
+use crate::ops::config::CodingAgent;
 use crate::wire::json::{Kind, Value, scan, value_at};
 use comments::CommentedJson;
+use shell_command::CommandKind;
+
+/// Keeps the position of a removed handler that others follow in its group. Codex skips it.
+const VACANT_HANDLER: &str = r#"{ "type": "command", "command": "" }"#;
+/// Keeps the position of a removed group that others follow.
+const VACANT_GROUP: &str = r#"{ "hooks": [] }"#;
 
 /// The text of a settings file. Apart from its comments, it is always a valid JSON object.
 pub(super) struct AgentSettings<'a> {
     json: CommentedJson,
-    /// Recognizes the command of one of our handlers.
-    is_ours: &'a dyn Fn(&str) -> bool,
+    agent: CodingAgent,
+    /// The path of this program.
+    program: &'a str,
 }
 
 impl<'a> AgentSettings<'a> {
     /// Parses the text. An agent that ignores a file with comments must not get hooks in one.
-    pub(super) fn parse(text: &str, allows_comments: bool, is_ours: &'a dyn Fn(&str) -> bool) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, agent: CodingAgent, program: &'a str) -> Result<Self, String> {
         let mut json = CommentedJson::new(text.to_owned());
-        if json.has_comments() && !allows_comments {
+        if json.has_comments() && !matches!(agent, CodingAgent::QwenCode | CodingAgent::GeminiCli) {
             return Err("it has comments, which this agent does not accept".to_owned());
         }
         if json.plain().trim().is_empty() {
@@ -31,7 +42,7 @@ impl<'a> AgentSettings<'a> {
         if root.kind != Kind::Object || root.member("hooks").is_some_and(|hooks| hooks.kind != Kind::Object) {
             return Err("it must be a JSON object, and so must its member \"hooks\"".to_owned());
         }
-        Ok(Self { json, is_ours })
+        Ok(Self { json, agent, program })
     }
 
     pub(super) fn text(&self) -> &str {
@@ -49,6 +60,14 @@ impl<'a> AgentSettings<'a> {
         text_of(handlers.find(|handler| self.is_our_handler(*handler))?, "command")
     }
 
+    /// Returns whether only a command of the user's runs our hook for every event of `hook`.
+    pub(super) fn is_wrapped(&self, hook: &str) -> bool {
+        let Some(hooks) = self.root().and_then(|root| root.member("hooks")) else { return false };
+        let matches_all = |group: &Value<'_>| text_of(*group, "matcher").is_none_or(|text| matches!(&*text, "" | "*"));
+        let mut handlers = elements(hooks, hook).filter(matches_all).flat_map(|group| elements(group, "hooks"));
+        handlers.any(|handler| self.kind_of(handler) == CommandKind::Wrapper) && self.command(hook).is_none()
+    }
+
     /// Returns the setting that turns all hooks off, if the file has one.
     pub(super) fn disabling_setting(&self) -> Option<&'static str> {
         let root = self.root()?;
@@ -58,12 +77,15 @@ impl<'a> AgentSettings<'a> {
         disabled.or(is(enabled, Kind::False).then_some("hooksConfig.enabled"))
     }
 
-    fn is_our_handler(&self, handler: Value<'_>) -> bool {
-        text_of(handler, "command").is_some_and(|command| (self.is_ours)(&command))
+    fn kind_of(&self, handler: Value<'_>) -> CommandKind {
+        CommandKind::of(&text_of(handler, "command").unwrap_or_default(), self.agent, self.program)
     }
 
-    /// Makes `handler`, which is JSON, our handler of `hook`. An existing one is replaced in its place, because Codex
-    /// remembers which handlers are trusted by their positions.
+    fn is_our_handler(&self, handler: Value<'_>) -> bool {
+        self.kind_of(handler) == CommandKind::Ours
+    }
+
+    /// Makes `handler`, which is JSON, our handler of `hook`. It takes the place of an existing or a removed one.
     pub(super) fn set(&mut self, hook: &str, handler: &str) -> Result<(), String> {
         let root = self.root().ok_or("it is not valid JSON")?;
         let group = format!(r#"{{ "hooks": [{handler}] }}"#);
@@ -71,10 +93,14 @@ impl<'a> AgentSettings<'a> {
             None => self.append(root, &format!("\"hooks\": {{\n  \"{hook}\": [{group}]\n}}"), 1),
             Some((hooks, None)) => self.append(hooks, &format!(r#""{hook}": [{group}]"#), 2),
             Some((_, Some(groups))) if groups.kind == Kind::Array => {
-                let mut handlers = groups.elements().flat_map(|group| elements(group, "hooks"));
-                match handlers.find(|handler| self.is_our_handler(*handler)) {
-                    Some(ours) => vec![(ours.range(), handler.to_owned())],
-                    None => self.append(groups, &group, 3),
+                let handlers = || groups.elements().flat_map(|group| elements(group, "hooks"));
+                let ours = handlers().find(|handler| self.is_our_handler(*handler));
+                if let Some(place) = ours.or_else(|| handlers().find(|handler| handler.text == VACANT_HANDLER)) {
+                    vec![(place.range(), handler.to_owned())]
+                } else if let Some(place) = groups.elements().find(|group| group.text == VACANT_GROUP) {
+                    vec![(place.range(), group)]
+                } else {
+                    self.append(groups, &group, 3)
                 }
             }
             Some(_) => return Err(format!("hooks.{hook} must be an array")),
@@ -95,12 +121,12 @@ impl<'a> AgentSettings<'a> {
 
     /// Removes all of our handlers, with the containers that held nothing else.
     pub(super) fn remove(&mut self) {
-        while let Some(range) = self.next_removal() {
-            self.json.replace(range, "");
+        while let Some((range, replacement)) = self.next_removal() {
+            self.json.replace(range, replacement);
         }
     }
 
-    fn next_removal(&self) -> Option<Range<usize>> {
+    fn next_removal(&self) -> Option<(Range<usize>, &'static str)> {
         let root = self.root()?;
         let hooks = root.member("hooks")?;
         let (groups, group, handler) = hooks.members().find_map(|hook| {
@@ -112,11 +138,20 @@ impl<'a> AgentSettings<'a> {
         let container = enclosing.into_iter().find(|container| items(*container).len() > 1).unwrap_or(root);
         let items = items(container);
         let index = items.iter().position(|item| item.contains(&handler.start))?;
-        Some(match (index.checked_sub(1), items.get(1)) {
+        if self.agent == CodingAgent::Codex && index + 1 < items.len() {
+            if container.start == groups.start {
+                return Some((group.range(), VACANT_GROUP));
+            }
+            if container.start > groups.start {
+                return Some((handler.range(), VACANT_HANDLER));
+            }
+        }
+        let range = match (index.checked_sub(1), items.get(1)) {
             (Some(previous), _) => items[previous].end..items[index].end,
             (None, Some(next)) => items[0].start..next.start,
             (None, None) => interior(container),
-        })
+        };
+        Some((range, ""))
     }
 }
 

@@ -4,12 +4,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::settings::AgentSettings;
+use super::settings::shell_command::FAILURE_GUARD;
 use super::{HookResult, agents};
 use crate::commands::client::installation::stable_program_path;
-use crate::commands::client::user_files::{read_text, replace, shell_path, shell_word};
+use crate::commands::client::user_files::{path_text, read_text, replace, shell_path, shell_word};
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
+
+pub(in crate::commands::client) use super::settings::shell_command::command_words;
 
 /// What the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -36,16 +39,8 @@ impl HookSettingsFile {
 
     /// Parses the text and passes it to `work`.
     fn parsed<T>(&self, work: impl FnOnce(&mut AgentSettings<'_>) -> Result<T, String>) -> HookResult<T> {
-        let (program, arguments) = (shell_path(&stable_program_path()?)?, format!(" hook {} ", self.agent.name()));
-        // The program may have moved since the last installation. A longer shell command is the user's own.
-        let is_ours = |line: &str| {
-            format!("{line} ").split_once(&arguments).is_some_and(|(found, _)| {
-                let is_quoted = found.starts_with('\'') && found.ends_with("/aep-relay'");
-                found == program || is_quoted || (found.ends_with("aep-relay") && !found.contains(' '))
-            })
-        };
-        let allows_comments = matches!(self.agent, CodingAgent::QwenCode | CodingAgent::GeminiCli);
-        let settings = AgentSettings::parse(self.text.as_deref().unwrap_or_default(), allows_comments, &is_ours);
+        let program = path_text(&stable_program_path()?)?;
+        let settings = AgentSettings::parse(self.text.as_deref().unwrap_or_default(), self.agent, &program);
         Ok(settings.and_then(|mut settings| work(&mut settings)).map_err(|reason| self.failure(&reason))?)
     }
 
@@ -66,8 +61,15 @@ impl HookSettingsFile {
         token: &Path,
         command_of: impl Fn(&str) -> HookResult<HookCommand>,
     ) -> HookResult<Option<String>> {
-        let hooks = agents::installed_hooks(self.agent).into_iter();
-        let handlers = hooks.map(|hook| Ok((hook, handler(hook, &command_of(hook)?, program, token)?)));
+        let handlers = self.commands()?.into_iter().map(|(hook, installed)| {
+            let command = command_of(hook)?;
+            let mut line = command_line(&command, program, token)?;
+            // Codex stops trusting a command that changes. Of all failures, only status 2 blocks it.
+            if self.agent != CodingAgent::Codex || installed.as_ref() != Some(&line) {
+                line += FAILURE_GUARD;
+            }
+            Ok((hook, handler(hook, &command, &line)?))
+        });
         let handlers: Vec<_> = handlers.collect::<HookResult<_>>()?;
         self.edited(|settings| handlers.iter().try_for_each(|(hook, handler)| settings.set(hook, handler)))
     }
@@ -80,10 +82,23 @@ impl HookSettingsFile {
         })
     }
 
-    /// Returns each hook that `hook install` adds, with its installed shell command.
+    /// Returns each hook that `hook install` adds, with its installed shell command. A hook that the user's own command
+    /// runs is left out, because a second handler would ask each question twice.
     pub(in crate::commands::client) fn commands(&self) -> HookResult<Vec<(&'static str, Option<String>)>> {
         let hooks = agents::installed_hooks(self.agent).into_iter();
-        self.parsed(|settings| Ok(hooks.map(|hook| (hook, settings.command(hook))).collect()))
+        self.parsed(|settings| {
+            Ok(hooks.filter(|hook| !settings.is_wrapped(hook)).map(|hook| (hook, settings.command(hook))).collect())
+        })
+    }
+
+    /// Returns a sentence that names the hooks which the user's own commands run, if there are any.
+    pub(in crate::commands::client) fn wrapper_note(&self) -> HookResult<Option<String>> {
+        let hooks = agents::installed_hooks(self.agent).into_iter();
+        let wrapped: Vec<_> = self.parsed(|settings| Ok(hooks.filter(|hook| settings.is_wrapped(hook)).collect()))?;
+        let path = self.path.display();
+        let note =
+            format!("Your own commands in {path} run aep-relay for {}, and stay as they are.", wrapped.join(", "));
+        Ok((!wrapped.is_empty()).then_some(note))
     }
 
     /// Returns the setting that turns all hooks off, if the file has one.
@@ -98,8 +113,8 @@ impl HookSettingsFile {
     }
 }
 
-/// Returns the JSON of the handler that `command` installs for `hook`.
-fn handler(hook: &str, command: &HookCommand, program: &Path, token: &Path) -> HookResult<String> {
+/// Returns the shell command that `command` installs, without its guard.
+fn command_line(command: &HookCommand, program: &Path, token: &Path) -> HookResult<String> {
     let mut line = format!("{} hook {}", shell_path(program)?, command.agent.name());
     line += &format!(" --url {} --token-file {}", shell_word(&command.url.to_string()), shell_path(token)?);
     if let Some(file) = &command.tls_ca {
@@ -108,7 +123,12 @@ fn handler(hook: &str, command: &HookCommand, program: &Path, token: &Path) -> H
     if let HookAction::Install(flags) = &command.action {
         line.extend(flags.iter().map(|word| format!(" {}", shell_word(word))));
     }
-    let mut members = format!(r#""type": "command", "command": {}"#, String::from_utf8(quoted(&line))?);
+    Ok(line)
+}
+
+/// Returns the JSON of the handler that runs `line` for `hook`.
+fn handler(hook: &str, command: &HookCommand, line: &str) -> HookResult<String> {
+    let mut members = format!(r#""type": "command", "command": {}"#, String::from_utf8(quoted(line))?);
     if matches!(hook, "PermissionRequest" | "Elicitation") {
         let timeout = agents::timeout_setting(command.agent, command.wait + command.timeout * 2 + TIMEOUT_MARGIN);
         // The agent shows this message while the hook runs.

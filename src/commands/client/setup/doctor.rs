@@ -5,25 +5,24 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
-use std::{fs, thread};
+use std::time::Duration;
 
 use serde::Serialize;
 
 use super::hooks::{self, InstalledHook};
 use super::manager::{UserServiceManager, output_of};
 use super::services::UserService;
-use super::{SetupResult, codex, notifier, reach, say};
+use super::{SetupResult, codex, delivery, notifier, reach, say};
 use crate::commands::client::hook::agents::program_name;
 use crate::commands::client::hook::settings_file::HookSettingsFile;
 use crate::commands::client::installation::{Installation, SetupChoices, find_programs, read_token};
-use crate::commands::client::notify::SAVE_INTERVAL;
-use crate::commands::client::user_files::{path_text, shell_line};
-use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::commands::client::user_files::path_text;
 use crate::ops::auth::Token;
-use crate::ops::config::{CodingAgent, VERSION};
+use crate::ops::config::{CodingAgent, NotifyCommand, VERSION};
 
 const RUN_SETUP: &str = "Run `aep-relay setup`";
+/// A longer `--after` is pointed out, because a user who tries a question would give up before its notification.
+const LONG_DELAY: Duration = Duration::from_secs(30);
 
 pub(in crate::commands) fn run() -> SetupResult<u8> {
     match check_everything() {
@@ -50,8 +49,7 @@ fn check_everything() -> SetupResult<()> {
     let checks = SetupChecks { installation, choices, token, manager: UserServiceManager::find()? };
     checks.launcher()?;
     checks.relay(&services[0])?;
-    let began = SystemTime::now();
-    let has_published = checks.agents()?;
+    checks.agents()?;
     match &checks.choices.link {
         Some(link) => {
             reach::check_link(link, &checks.choices, &checks.token)?;
@@ -60,7 +58,7 @@ fn check_everything() -> SetupResult<()> {
         None => skipped("no address for a phone; add one with `aep-relay setup --link URL`")?,
     }
     match services.get(1) {
-        Some(service) => checks.notifier(service, has_published.then_some(began)),
+        Some(service) => checks.notifier(service),
         None => skipped("no notifications; add them with `aep-relay setup --notify URL`"),
     }
 }
@@ -101,7 +99,7 @@ impl SetupChecks {
     fn restart_advice(&self, service: &UserService) -> String {
         match &self.manager {
             Some(manager) => format!("{RUN_SETUP} to restart it. {}", manager.log_advice(service.name)),
-            None => format!("Start it with `{}`", shell_line(&service.command)),
+            None => format!("Start it with `{}`", service.shell_line()),
         }
     }
 
@@ -112,8 +110,7 @@ impl SetupChecks {
         passed(&format!("the relay at {url} accepts the token"))
     }
 
-    /// Returns whether any agent's hook has published an event.
-    fn agents(&self) -> SetupResult<bool> {
+    fn agents(&self) -> SetupResult<()> {
         let connected = &self.choices.settings_files;
         let is_connected = |(_, path): &(CodingAgent, PathBuf)| connected.iter().any(|(_, file)| file == path);
         let (mut files, others): (Vec<_>, Vec<_>) =
@@ -128,16 +125,18 @@ impl SetupChecks {
         if files.is_empty() {
             return Err(hooks::NO_AGENT.into());
         }
-        files.into_iter().try_fold(false, |has_published, (agent, path)| Ok(self.agent(agent, path)? || has_published))
+        files.into_iter().try_for_each(|(agent, path)| self.agent(agent, path))
     }
 
-    /// Returns whether the agent's hook has published an event to this relay.
-    fn agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<bool> {
+    fn agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<()> {
         let file = HookSettingsFile::read(agent, Some(path))?;
         let (name, path) = (agent.name(), file.path.display());
+        if file.commands()?.is_empty() {
+            return skipped(&format!("{name} runs aep-relay only through your own commands"));
+        }
         let hook = InstalledHook::find(&file)?.ok_or_else(|| format!("{name} has no hooks in {path}. {RUN_SETUP}"))?;
         if !hook.belongs_to(&self.installation, Some(&self.choices)) {
-            return skipped(&format!("{name} publishes to another relay, {}", hook.url)).map(|()| false);
+            return skipped(&format!("{name} publishes to another relay, {}", hook.url));
         }
         if let Some((missing, _)) = file.commands()?.into_iter().find(|(_, command)| command.is_none()) {
             return Err(format!("{name} lacks the hook {missing} in {path}. {RUN_SETUP}").into());
@@ -160,28 +159,35 @@ impl SetupChecks {
         for event in ["SessionStart", "SessionEnd"] {
             run_hook(&hook.line, agent, event).map_err(|why| format!("a hook of {name} fails: {why}. {RUN_SETUP}"))?;
         }
-        passed(&format!("the hooks of {name} publish to the relay")).map(|()| true)
+        passed(&format!("the hooks of {name} publish to the relay"))
     }
 
-    /// Checks the notifier. `published` is a time before an event that it must have seen.
-    fn notifier(&self, service: &UserService, published: Option<SystemTime>) -> SetupResult<()> {
+    fn notifier(&self, service: &UserService) -> SetupResult<()> {
         self.service(service)?;
         let command = notifier::parse(&service.command)?;
-        let sees_everything = command.having.is_empty() && command.filter.is_none();
-        if let Some((time, state)) = published.filter(|_| sees_everything).zip(command.state) {
-            // `notify` saves its cursor after an event, unless it has just done so. File times are coarse.
-            let is_recent = |saved: SystemTime| saved + 2 * SAVE_INTERVAL >= time;
-            let deadline = Instant::now() + DEFAULT_TIMEOUT;
-            while !fs::metadata(&state).and_then(|file| file.modified()).is_ok_and(is_recent) {
-                if Instant::now() > deadline {
-                    return Err(format!("notify does not follow the relay. {}", self.restart_advice(service)).into());
-                }
-                thread::sleep(Duration::from_millis(50));
-            }
-            passed("notify follows the relay")?;
+        delivery::test(&command, &self.token, &self.restart_advice(service))?;
+        passed("notify has received an event and delivered a test notification, which your phone should show now")?;
+        self.notifier_limits(&command).iter().try_for_each(|limit| say(&format!("note     {limit}")))
+    }
+
+    /// Describes the user's flags that keep a real question from being reported as the test was.
+    fn notifier_limits(&self, command: &NotifyCommand) -> Vec<String> {
+        let mut limits = Vec::new();
+        if let Some(agents) = delivery::accepted(command, "agent") {
+            let connected = self.choices.settings_files.iter().map(|(name, _)| name);
+            let omitted = connected.filter(|name| !agents.contains(name));
+            limits.extend(omitted.map(|name| format!("--agent leaves out {name}")));
         }
-        notifier::send_test(service)?;
-        passed("sent a test notification, which your phone should show now")
+        if delivery::accepted(command, "session").is_some() {
+            limits.push("--session leaves out every other session, and each start of an agent is a new one".to_owned());
+        }
+        if command.after > LONG_DELAY {
+            limits.push(format!("--after delays each question by {}", humantime::format_duration(command.after)));
+        }
+        limits
+            .iter()
+            .map(|limit| format!("{limit}. To change that, run `aep-relay setup --notify-flags FLAGS`"))
+            .collect()
     }
 }
 

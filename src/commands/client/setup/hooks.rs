@@ -6,7 +6,7 @@ use super::SetupResult;
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
 use crate::commands::client::hook::agents::{program_name, settings_path, start_advice};
-use crate::commands::client::hook::settings_file::HookSettingsFile;
+use crate::commands::client::hook::settings_file::{HookSettingsFile, command_words};
 use crate::commands::client::installation::{Installation, SetupChoices, find_programs};
 use crate::commands::client::user_files::shell_line;
 use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
@@ -14,7 +14,8 @@ use crate::ops::relay_url::RelayUrl;
 
 pub(super) const NO_AGENT: &str =
     "found none of claude, codex, qwen and gemini. Install one, and run `aep-relay setup` again";
-const DEFAULT_FLAGS: [&str; 3] = ["--capture", "redacted", "--wait-while-away"];
+/// The flags of new hooks. Existing hooks keep theirs.
+const DEFAULT_FLAGS: [&str; 4] = ["--capture", "redacted", "--wait-while-away", "--interactive-only"];
 
 /// The command of a hook that an agent has now.
 pub(super) struct InstalledHook {
@@ -33,7 +34,7 @@ impl InstalledHook {
     }
 
     fn parse(line: String) -> Self {
-        let mut words = shlex::split(&line).unwrap_or_default().into_iter();
+        let mut words = command_words(&line).into_iter();
         let program = words.next().unwrap_or_default();
         let mut hook = Self { line, program, url: RelayUrl::DEFAULT.to_owned(), flags: Vec::new() };
         let mut words = words.skip(["hook", "AGENT"].len());
@@ -120,6 +121,7 @@ pub(super) fn plan(
             let own = if flags.is_empty() { "none".to_owned() } else { shell_line(&flags) };
             advice.push(format!("{name} keeps its hooks' flags ({own}). {replace}"));
         }
+        advice.extend(file.wrapper_note()?);
         // The user may have edited single hooks.
         let installed = if command.hook_flags.is_none() { file.commands()? } else { Vec::new() };
         let command_of = |hook: &str| {

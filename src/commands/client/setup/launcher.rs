@@ -4,6 +4,9 @@
 //! runs the program through a symbolic link. If an upgrade has removed the link's target, the script looks the program
 //! up in `PATH` and repairs the link. A service has only a short `PATH`, so the script adds the package managers'
 //! usual directories.
+//!
+//! For a hook, the script reports a missing or damaged program with status 1, which blocks no agent. Commands of earlier
+//! releases depend on that, because they do not end in a guard of their own.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -16,20 +19,40 @@ use crate::commands::client::user_files::{create_directory, shell_path};
 
 const SCRIPT: &str = r#"#!/bin/sh
 # Written by `aep-relay setup`. Runs aep-relay, and finds it again if an upgrade has moved it.
-link=LINK
-if [ ! -x "$link" ]; then
+program=LINK
+if [ ! -x "$program" ]; then
     search=$PATH:$HOME/.cargo/bin:$HOME/.local/bin:$HOME/.local/share/mise/shims:$HOME/.asdf/shims
     search=$search:$HOME/.nix-profile/bin:/opt/homebrew/bin:/usr/local/bin:/usr/bin:/bin
     found=$(PATH=$search; command -v aep-relay)
     if [ "${found#/}" = "$found" ] || [ "$found" -ef "$0" ]; then
         echo "aep-relay is not in PATH; install it, and run 'aep-relay setup'" >&2
+        [ "$1" = hook ] && exit 1
         exit 127
     fi
-    PATH=$search ln -sf "$found" "$link"
-    exec "$found" "$@"
+    PATH=$search ln -sf "$found" "$program"
+    program=$found
 fi
-exec "$link" "$@"
+if [ "$1" = hook ]; then
+    "$program" hook --help </dev/null >/dev/null || exit 1
+fi
+exec "$program" "$@"
 "#;
+
+/// Replaces the script after a removal. An agent that is running keeps calling the hooks that it has loaded.
+const RETIRED_SCRIPT: &str = r#"#!/bin/sh
+# Left by `aep-relay setup --remove` for agents that were running. Delete it once they have ended.
+[ "$1" = hook ] && exit 0
+echo "the setup of aep-relay was removed; run 'aep-relay setup'" >&2
+exit 127
+"#;
+
+pub(super) fn plan_removal(installation: &Installation, plan: &mut SetupPlan) -> Result<(), String> {
+    if installation.launcher.exists() {
+        plan.write_with_mode(&installation.launcher, RETIRED_SCRIPT, 0o700, "do nothing for agents that still run")?;
+    }
+    plan.delete(&installation.program_link, "the launcher's link");
+    Ok(())
+}
 
 pub(super) struct ProgramLauncher<'a> {
     script: &'a Path,

@@ -2,13 +2,15 @@
 //!
 //! The command merges its flags into the saved choices, computes every file that follows from them (`plan.rs`), lists
 //! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `manager.rs` the
-//! services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in `reach.rs`.
+//! services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in `reach.rs`
+//! and `delivery.rs`.
 //!
 //! Invariants: nothing changes before the whole plan is known to be valid. The token is printed only to a terminal, and
 //! no service file or hook command contains it or the destination's URL.
 
 mod arguments;
 mod codex;
+mod delivery;
 pub(in crate::commands) mod doctor;
 mod hooks;
 mod launcher;
@@ -24,8 +26,10 @@ use std::error::Error;
 use std::io::{self, IsTerminal, Write};
 
 use super::installation::{Installation, SetupChoices, new_token, read_token};
-use super::user_files::{create_directory, shell_line};
+use super::notify::delivery_test::send_test;
+use super::user_files::create_directory;
 use crate::commands::terminal::printable;
+use crate::ops::auth::Token;
 use crate::ops::config::{Config, PORT_DEFAULT, SetupCommand, Source};
 use launcher::ProgramLauncher;
 use manager::UserServiceManager;
@@ -79,6 +83,9 @@ fn choose(
         return Err("--notify-flags needs a destination; add --notify".into());
     }
     choices.notify_flags = notifies.then(|| command.notify_flags.clone().or(choices.notify_flags).unwrap_or_default());
+    // A destination that is named again starts with this shell's CAs alone.
+    let earlier_environment = if command.notify.is_some() { &[][..] } else { &choices.notify_environment };
+    choices.notify_environment = if notifies { notifier::environment(earlier_environment)? } else { Vec::new() };
     Ok(choices)
 }
 
@@ -123,7 +130,7 @@ impl SetupRun<'_> {
             reach::wait_for_relay(choices, &token).map_err(advise)?;
         } else {
             say("\nThere is no systemd or launchd for your user. Start the following now and after each reboot:\n")?;
-            services.iter().try_for_each(|service| say(&format!("  {}", shell_line(&service.command))))?;
+            services.iter().try_for_each(|service| say(&format!("  {}", service.shell_line())))?;
             if reach::check_relay(&choices.url(), &token).is_err() {
                 say("\nThen run `aep-relay setup` again, to sign in.")?;
                 return advice.iter().try_for_each(|line| say(line));
@@ -134,11 +141,20 @@ impl SetupRun<'_> {
         advice.iter().try_for_each(|line| say(line))?;
         let phone = choices.link.as_deref().map_or(Ok(()), |link| sign_in::show_phone(link, choices, &token));
         if let Some(service) = services.get(1).filter(|_| command.link.is_some() || command.notify.is_some()) {
-            notifier::send_test(service)?;
+            self.test_notifier(service, &token)?;
             say("Sent a test notification.")?;
         }
         phone?;
         say("To check everything:  aep-relay doctor")
+    }
+
+    /// Sends a test notification: through the service if it has been started, or else from this process.
+    fn test_notifier(&self, service: &UserService, token: &Token) -> SetupResult<()> {
+        let command = notifier::parse(&service.command)?;
+        match &self.manager {
+            Some(manager) => delivery::test(&command, token, &manager.log_advice(service.name)),
+            None => Ok(send_test(&command).map_err(|why| delivery::not_delivered(&why))?),
+        }
     }
 
     /// Fails if another program has the port, which the hooks would then send their token and events to.
@@ -169,8 +185,7 @@ fn remove(
     hooks::plan_removal(installation, earlier, &mut plan)?;
     manager.map_or(Ok(()), |manager| manager.plan(&[], &mut plan))?;
     notifier::plan_removal(installation, &mut plan);
-    plan.delete(&installation.launcher, "the launcher");
-    plan.delete(&installation.program_link, "the launcher's link");
+    launcher::plan_removal(installation, &mut plan)?;
     plan.delete(&installation.choices, "your choices");
     if plan.lines().is_empty() {
         return say("There is nothing to remove.");
@@ -182,8 +197,8 @@ fn remove(
     plan.apply()?;
     manager
         .map_or_else(|| say("\nStop the relay and `notify` if they are running."), |manager| manager.restart(&[]))?;
-    say("\nThe token, the relay's settings and the history stay until you delete them:")?;
-    let kept = [&installation.token, &installation.relay_config, &installation.data];
+    say("\nThe token, the relay's settings, the history and the idle launcher stay until you delete them:")?;
+    let kept = [&installation.token, &installation.relay_config, &installation.data, &installation.launcher];
     kept.iter().filter(|path| path.exists()).try_for_each(|path| say(&format!("  {}", path.display())))
 }
 

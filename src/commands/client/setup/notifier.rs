@@ -1,12 +1,35 @@
 //! The `notify` command that `setup` runs as a service.
 
+use std::{env, io};
+
 use super::SetupResult;
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
-use super::services::{UserService, notify_arguments};
+use super::services::notify_arguments;
 use crate::commands::client::installation::{Installation, SetupChoices};
 use crate::commands::client::notify;
+use crate::commands::client::user_files::path_text;
 use crate::ops::config::{NotifyCommand, SecretSource, SetupCommand, Subcommand};
+
+/// The variables that name the CAs which `notify` trusts. A service does not inherit them from the user's shell.
+const CA_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
+
+/// Returns the notifier's variables: those of this shell, or else the `earlier` ones whose paths still exist.
+pub(super) fn environment(earlier: &[(String, String)]) -> io::Result<Vec<(String, String)>> {
+    let mut variables = Vec::new();
+    for name in CA_VARIABLES {
+        if let Some(value) = env::var_os(name).filter(|value| !value.is_empty()) {
+            // A service has another working directory.
+            let paths = env::split_paths(&value).filter(|path| !path.as_os_str().is_empty());
+            let paths = paths.map(|path| path_text(&path)).collect::<io::Result<Vec<_>>>()?;
+            variables.push((name.to_owned(), paths.join(":")));
+        } else {
+            let exists = |paths: &str| env::split_paths(paths).any(|path| path.exists());
+            variables.extend(earlier.iter().find(|(saved, paths)| saved == name && exists(paths)).cloned());
+        }
+    }
+    Ok(variables)
+}
 
 /// Validates the notifier's settings and plans its files. Returns the destination's URL if notifications are on.
 pub(super) fn plan(
@@ -45,11 +68,4 @@ pub(super) fn parse(words: &[String]) -> Result<NotifyCommand, String> {
         Subcommand::Notify(command) => Ok(command),
         _ => Err("--notify-flags must hold only flags of `aep-relay notify`".to_owned()),
     }
-}
-
-/// Sends a test message with the settings of the notifier's service.
-pub(super) fn send_test(service: &UserService) -> Result<(), String> {
-    notify::send_test(&parse(&service.command)?).map_err(|why| {
-        format!("the test notification was not delivered: {why}. To change the URL, run `aep-relay setup --notify URL`")
-    })
 }

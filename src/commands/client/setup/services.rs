@@ -5,7 +5,8 @@ use std::path::Path;
 
 use super::{SetupResult, relay_config};
 use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::client::user_files::path_text;
+use crate::commands::client::notify::delivery_test::TEST_SESSION;
+use crate::commands::client::user_files::{path_text, shell_line};
 
 pub(super) const RELAY: &str = "aep-relay";
 pub(super) const NOTIFIER: &str = "aep-relay-notify";
@@ -17,6 +18,8 @@ pub(super) struct UserService {
     pub(super) name: &'static str,
     /// The program and its arguments.
     pub(super) command: Vec<String>,
+    /// The names and values of its variables.
+    environment: Vec<(String, String)>,
 }
 
 impl UserService {
@@ -29,13 +32,23 @@ impl UserService {
         let launcher = path_text(&installation.launcher)?;
         let token = ["--token-file".to_owned(), path_text(&installation.token)?];
         let relay = [launcher.clone()].into_iter().chain(relay_config::relay_arguments(installation, choices)?);
-        let mut services = vec![Self { name: RELAY, command: relay.collect() }];
+        let mut services = vec![Self { name: RELAY, command: relay.collect(), environment: Vec::new() }];
         if let Some(destination) = destination {
             let arguments = notify_arguments(installation, choices, destination)?;
             let command = [launcher].into_iter().chain(arguments).chain(token).collect();
-            services.push(Self { name: NOTIFIER, command });
+            services.push(Self { name: NOTIFIER, command, environment: choices.notify_environment.clone() });
         }
         Ok(services)
+    }
+
+    fn assignments(&self) -> impl Iterator<Item = String> {
+        self.environment.iter().map(|(name, value)| format!("{name}={value}"))
+    }
+
+    /// Returns the shell command that starts the service without a manager.
+    pub(super) fn shell_line(&self) -> String {
+        let env = (!self.environment.is_empty()).then(|| "env".to_owned());
+        shell_line(&env.into_iter().chain(self.assignments()).chain(self.command.iter().cloned()).collect::<Vec<_>>())
     }
 
     /// Returns the systemd unit. It restarts without a limit, because the program is missing during some upgrades.
@@ -45,11 +58,13 @@ impl UserService {
             _ => (format!("Notifications about coding agents\nAfter={RELAY}.service"), "RestartSec=10"),
         };
         // systemd refuses some characters in the program's own path, but not in its arguments.
-        let command = self.command.iter().map(|word| unit_word(word)).collect::<Vec<_>>().join(" ");
+        let command = self.command.iter().map(|word| unit_word(&word.replace('$', "$$"))).collect::<Vec<_>>().join(" ");
+        let environment: String =
+            self.assignments().map(|word| format!("Environment={}\n", unit_word(&word))).collect();
         format!(
             "# {MARK} To change it, use `systemctl --user edit {name}`.\n\
              [Unit]\nDescription={description}\nStartLimitIntervalSec=0\n\n\
-             [Service]\nExecStart=/bin/sh {command}\nSyslogIdentifier={name}\n{settings}\nRestart=always\n\
+             [Service]\nExecStart=/bin/sh {command}\n{environment}SyslogIdentifier={name}\n{settings}\nRestart=always\n\
              # Invalid settings.\nRestartPreventExitStatus=2\n\
              # A stop by SIGTERM.\nSuccessExitStatus=143\nUMask=0077\n\n\
              [Install]\nWantedBy=default.target\n",
@@ -58,12 +73,18 @@ impl UserService {
     }
 
     /// Returns the property list of a launchd agent that appends its messages to `log`.
+    ///
+    /// launchd throttles the CPU and I/O of every `ProcessType` but `Interactive`, and an agent waits for these services.
     pub(super) fn property_list(&self, log: &Path) -> io::Result<String> {
         let arguments: String = self.command.iter().map(|word| format!("    {}\n", xml_string(word))).collect();
+        let variable = |(name, value): &(String, String)| format!("<key>{name}</key>{}", xml_string(value));
+        let environment: String = self.environment.iter().map(variable).collect();
         Ok(format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<!-- {MARK} -->\n\
              <plist version=\"1.0\">\n<dict>\n  <key>Label</key>{}\n  \
              <key>ProgramArguments</key>\n  <array>\n{arguments}  </array>\n  \
+             <key>EnvironmentVariables</key><dict>{environment}</dict>\n  \
+             <key>ProcessType</key><string>Interactive</string>\n  \
              <key>RunAtLoad</key><true/>\n  <key>KeepAlive</key><true/>\n  \
              <key>Umask</key><integer>63</integer>\n  <key>StandardErrorPath</key>{}\n</dict>\n</plist>\n",
             xml_string(self.name),
@@ -84,13 +105,16 @@ pub(super) fn notify_arguments(
     let own = ["notify", "--url", &url, "--to-file", &to, "--format", format, "--state", &state];
     let link = choices.link.iter().flat_map(|link| ["--link", link]);
     let flags = choices.notify_flags.iter().flatten().map(String::as_str);
-    Ok(own.into_iter().chain(link).chain(flags).map(str::to_owned).collect())
+    // A notifier that is limited to some sessions must still see the event of a test.
+    let names_session = flags.clone().any(|word| word.split('=').next() == Some("--session"));
+    let test_session = names_session.then_some(["--session", TEST_SESSION]).into_iter().flatten();
+    Ok(own.into_iter().chain(link).chain(test_session).chain(flags).map(str::to_owned).collect())
 }
 
-/// Quotes one word of `ExecStart`, in which systemd would expand `%` and `$`.
+/// Quotes one word of a unit, in which systemd would expand `%`. It expands `$` only in a command.
 fn unit_word(word: &str) -> String {
     let escaped = word.chars().map(|character| match character {
-        '%' | '$' | '\\' => format!("{character}{character}"),
+        '%' | '\\' => format!("{character}{character}"),
         '"' => "\\\"".to_owned(),
         _ if character.is_ascii_control() => format!("\\x{:02x}", u32::from(character)),
         _ => character.to_string(),

@@ -68,7 +68,10 @@ pub(super) fn command() -> Command {
             valued("agent", "AGENT", "Connect only this agent (repeatable), or all that are installed [default: all]")
                 .action(ArgAction::Append)
                 .value_parser([&CodingAgent::ALL.map(CodingAgent::name)[..], &["all"]].concat()),
-            flags("hook-flags", "Replace the hooks' flags [default: '--capture redacted --wait-while-away']"),
+            flags(
+                "hook-flags",
+                "Replace the hooks' flags [default: '--capture redacted --wait-while-away --interactive-only']",
+            ),
             flag("remove", "Remove the hooks and services. The token and the history stay")
                 .conflicts_with_all(notify)
                 .conflicts_with_all(["link", "agent", "hook-flags"]),

@@ -1,0 +1,86 @@
+//! Makes the running notifier deliver a test notification, and explains why it does not.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::SetupResult;
+use crate::commands::client::attributes::EventPosition;
+use crate::commands::client::compose;
+use crate::commands::client::link::RelayLink;
+use crate::commands::client::notify::delivery_test::{DeliveryStage, DeliveryTestFile, TEST_SESSION, send_test};
+use crate::ops::auth::Token;
+use crate::ops::clock::now_ms;
+use crate::ops::config::NotifyCommand;
+
+/// A notifier that has lost the relay reconnects within about 10 seconds.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Covers an earlier message's request, the pause after it, and the test's own request.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(55);
+/// How often the event is repeated. A notifier's first start skips the events that precede it.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Tests the notifier that runs `command`. `restart` is the advice on how to restart it.
+pub(super) fn test(command: &NotifyCommand, token: &Token, restart: &str) -> SetupResult<()> {
+    let file = DeliveryTestFile::of(command).ok_or("cannot read the notifier's destination")?;
+    file.write(DeliveryStage::Requested).map_err(|error| format!("cannot request a test notification: {error}"))?;
+    let stage = wait_for_outcome(&file, command, token);
+    file.delete();
+    let problem = match stage? {
+        Some(DeliveryStage::Delivered) => return Ok(()),
+        None | Some(DeliveryStage::Requested) => {
+            format!("notify does not follow the relay: it is stopped, stuck or an older version. {restart}")
+        }
+        Some(DeliveryStage::Received) => {
+            format!("notify sends nothing: it is stuck, or the destination has told it to wait. {restart}")
+        }
+        Some(DeliveryStage::OtherAddresses) => format!("notify still uses an earlier URL or link. {restart}"),
+        Some(DeliveryStage::Failed(why)) if send_test(command).is_ok() => format!(
+            "notify cannot deliver: {why}. This shell can, and has sent a test notification. To give notify this \
+             shell's SSL_CERT_FILE and SSL_CERT_DIR, run `aep-relay setup --notify URL` here"
+        ),
+        Some(DeliveryStage::Failed(why)) => not_delivered(&why),
+    };
+    Err(problem.into())
+}
+
+pub(super) fn not_delivered(why: &str) -> String {
+    format!(
+        "the test notification was not delivered: {why}. Correct that, or the URL, and run `aep-relay setup --notify URL`"
+    )
+}
+
+/// Publishes the test's event, and returns the last stage that the notifier reaches in time.
+fn wait_for_outcome(
+    file: &DeliveryTestFile,
+    command: &NotifyCommand,
+    token: &Token,
+) -> SetupResult<Option<DeliveryStage>> {
+    let link = RelayLink::new(&command.url, Some(token), None);
+    let deadline = Instant::now() + RECEIVE_TIMEOUT;
+    while file.stage() == Some(DeliveryStage::Requested) && Instant::now() < deadline {
+        link.publish(test_event(command)?.as_bytes(), "application/json")?;
+        wait_while(file, &DeliveryStage::Requested, REPEAT_INTERVAL);
+    }
+    wait_while(file, &DeliveryStage::Received, DELIVERY_TIMEOUT);
+    Ok(file.stage())
+}
+
+fn wait_while(file: &DeliveryTestFile, stage: &DeliveryStage, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    while file.stage().as_ref() == Some(stage) && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Returns an event that passes the notifier's filter, and leaves neither a question nor a running session behind.
+fn test_event(command: &NotifyCommand) -> SetupResult<String> {
+    let agent = accepted(command, "agent").and_then(<[String]>::first).map_or("notify", String::as_str);
+    let (_, event) = compose::begin("session.ended", agent);
+    let position = EventPosition { epoch: now_ms(), seq: 0 };
+    compose::finish(event, &[("session", TEST_SESSION.to_owned())], Some(position), Some(r#"{"reason":"normal"}"#))
+}
+
+/// Returns the values of `attribute` that the notifier is limited to.
+pub(super) fn accepted<'a>(command: &'a NotifyCommand, attribute: &str) -> Option<&'a [String]> {
+    command.having.iter().find(|(name, _)| *name == attribute).map(|(_, values)| values.as_slice())
+}

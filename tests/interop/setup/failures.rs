@@ -1,0 +1,123 @@
+//! A missing or damaged installation blocks no agent. `agents/failures.rs` and `codex/setup/scripted.rs` have the real agents.
+
+use std::process::Stdio;
+
+use super::*;
+
+const SETTINGS: [(&str, &str); 4] = [
+    ("claude-code", ".claude/settings.json"),
+    ("codex", ".codex/hooks.json"),
+    ("qwen-code", ".qwen/settings.json"),
+    ("gemini-cli", ".gemini/settings.json"),
+];
+
+/// Shell commands that put a damaged program at `$1`. `$2` is a sound one.
+const DAMAGES: [&str; 8] = [
+    "true",
+    r#"head -c 4096 "$2" >"$1""#,
+    r#"head -c 4096 "$2" >"$1"; chmod +x "$1""#,
+    r#"head -c 3 "$2" >"$1"; chmod +x "$1""#,
+    r#"echo '<html>(' >"$1"; chmod +x "$1""#,
+    r#"printf '#!/bin/sh\necho crashed >&2; kill -SEGV $$' >"$1"; chmod +x "$1""#,
+    r#"printf '#!/bin/sh\necho panicked >&2; exit 101' >"$1"; chmod +x "$1""#,
+    r#"printf '#!/bin/sh\necho unexpected argument >&2; exit 2' >"$1"; chmod +x "$1""#,
+];
+
+impl Machine {
+    /// Returns one installed command of each agent.
+    fn session_start_commands(&self) -> Vec<String> {
+        let command = |(_, path)| {
+            let settings: Value = serde_json::from_str(&self.read(path)).unwrap();
+            settings["hooks"]["SessionStart"][0]["hooks"][0]["command"].as_str().unwrap().to_owned()
+        };
+        SETTINGS.map(command).into()
+    }
+
+    fn set_up_all_agents(&self, program: &Path) -> String {
+        let mut setup = self.home.command(program);
+        setup.args(["setup", &self.port_flag()]).args(SETTINGS.map(|(agent, _)| format!("--agent={agent}")));
+        succeeded(setup.output().unwrap())
+    }
+
+    fn damage(&self, program: &Path, damage: &str) {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!(r#"rm -f "$1"; {damage}"#), "sh"]).arg(program).arg(env!("CARGO_BIN_EXE_aep-relay"));
+        succeeded(shell.current_dir(&self.home.0).output().unwrap());
+    }
+
+    /// Asserts that each command decides nothing and exits with `status`, in the shells that agents use.
+    #[track_caller]
+    fn expect_hook_status(&self, commands: &[String], status: i32, case: &str) {
+        for (shell, line) in commands.iter().flat_map(|line| [("/bin/sh", line), ("/bin/bash", line)]) {
+            let output = self.home.command(shell).args(["-c", line]).stdin(Stdio::null()).output().unwrap();
+            assert_eq!(
+                (output.status.code(), &output.stdout[..]),
+                (Some(status), &b""[..]),
+                "{case}: {line}: {output:?}"
+            );
+        }
+    }
+}
+
+fn without_guards(commands: &[String]) -> Vec<String> {
+    commands.iter().map(|line| line.strip_suffix(" || exit 1").unwrap().to_owned()).collect()
+}
+
+#[test]
+fn the_commands_of_hook_install_only_warn_if_the_program_is_damaged() {
+    let machine = Machine::new();
+    let program = install_program(&machine.home.0.join("programs"));
+    for (agent, _) in SETTINGS {
+        let arguments = ["hook", "install", agent, &machine.port_flag(), "--no-check"];
+        succeeded(machine.home.command(&program).args(arguments).output().unwrap());
+    }
+    let commands = machine.session_start_commands();
+    let newer: Vec<_> = commands.iter().map(|line| line.replace(" --url", " --newer-flag --url")).collect();
+    machine.expect_hook_status(&newer, 0, "an unknown flag");
+    fs::remove_dir_all(machine.home.0.join(".config/aep-relay")).unwrap();
+    machine.expect_hook_status(&commands, 0, "no token file");
+    for damage in DAMAGES {
+        machine.damage(&program, damage);
+        machine.expect_hook_status(&commands, 1, damage);
+    }
+}
+
+#[test]
+fn with_a_damaged_program_the_hooks_of_setup_only_warn_and_its_services_fail() {
+    let machine = Machine::new();
+    let program = install_program(&machine.home.0.join("programs"));
+    let printed = machine.set_up_all_agents(&program);
+    let service = printed.lines().find(|line| line.contains("--history")).unwrap();
+    let commands = machine.session_start_commands();
+    // A running agent may have loaded the commands of 0.4.0, and Codex keeps them.
+    let all_commands = [without_guards(&commands), commands.clone()].concat();
+    for damage in DAMAGES {
+        machine.damage(&program, damage);
+        machine.expect_hook_status(&all_commands, 1, damage);
+        let output = machine.shell(service).output().unwrap();
+        assert!(!output.status.success(), "{damage}: {output:?}");
+    }
+    succeeded(machine.run(&["setup", "--remove"]));
+    machine.expect_hook_status(&all_commands, 0, "after the removal");
+    assert_eq!(machine.shell(service).output().unwrap().status.code(), Some(127));
+    fs::remove_dir_all(machine.home.0.join(".config/aep-relay")).unwrap();
+    machine.expect_hook_status(&commands, 1, "no launcher");
+}
+
+#[test]
+fn setup_guards_the_commands_of_an_earlier_release_except_those_that_codex_trusts() {
+    let machine = Machine::new();
+    let program = Path::new(env!("CARGO_BIN_EXE_aep-relay"));
+    machine.set_up_all_agents(program);
+    let earlier = SETTINGS.map(|(_, path)| machine.read(path).replace(" --interactive-only", ""));
+    for ((_, path), text) in SETTINGS.iter().zip(&earlier) {
+        fs::write(machine.home.0.join(path), text.replace(" || exit 1", "")).unwrap();
+    }
+    let codex = machine.read(".codex/hooks.json");
+
+    let printed = machine.set_up_all_agents(program);
+    for ((agent, path), guarded) in SETTINGS.iter().zip(&earlier) {
+        assert_eq!(&machine.read(path), if *agent == "codex" { &codex } else { guarded });
+    }
+    assert!(printed.contains("codex keeps its hooks' flags") && !printed.contains("trust the hooks"), "{printed}");
+}
