@@ -1,5 +1,5 @@
 //! One open question, and the rules by which a later event of its session ends it or moves it to the terminal
-//! (`docs/reference/protocol-activity.md` §12).
+//! (`docs/reference/protocol-activity.md` §12). `notify` applies the same rules to its own questions.
 
 use std::cmp::Reverse;
 
@@ -33,7 +33,7 @@ const SEARCHED_BYTES: usize = 512;
 
 /// The part that an event plays for questions, according to its type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EventRole {
+pub(crate) enum EventRole {
     Request,
     /// Ends the question that it names.
     Outcome,
@@ -44,7 +44,7 @@ pub(super) enum EventRole {
 
 impl EventRole {
     #[inline]
-    pub(super) fn of(event: &Event<'_>) -> Self {
+    pub(crate) fn of(event: &Event<'_>) -> Self {
         // Matching bytes rejects most types after one or two of them.
         match event.kind().as_bytes() {
             b"attention.requested" => Self::Request,
@@ -59,7 +59,7 @@ impl EventRole {
 /// Where a question waits. Snapshots store these names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum QuestionStage {
+pub(crate) enum QuestionStage {
     /// A command can answer it.
     Asked,
     /// The agent asks in its terminal, and will report the outcome.
@@ -70,7 +70,7 @@ pub(super) enum QuestionStage {
 
 /// What an event does to a question.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EventEffect {
+pub(crate) enum EventEffect {
     None,
     Closes,
     /// The event is a tool call that closes one of the questions that name no call.
@@ -153,73 +153,110 @@ impl Question {
         self.events.events().any(|event| event.id() == id)
     }
 
-    /// Returns what an event of the question's session does to it. `is_for_terminal` is the result of that function.
     pub(super) fn effect_of(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
+        self.view().effect_of(event, role, is_for_terminal)
+    }
+
+    pub(super) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
+        self.view().likeness(call, quotations)
+    }
+
+    #[inline]
+    fn view(&self) -> QuestionView<'_> {
         let request = self.request();
-        if event.epoch() > request.epoch() {
+        let mut ids = self.events.events().map(|event| event.id());
+        QuestionView {
+            stage: self.stage,
+            ids: std::array::from_fn(|_| ids.next().unwrap_or_default()),
+            asked_at: Position { epoch: request.epoch(), seq: request.seq().unwrap_or(0) },
+            moved_at: self.updates().next().and_then(|update| update.position()),
+            announced_within: 1,
+            run: run_of(&request),
+            call: given(&request, Attribute::Cause).unwrap_or_default(),
+            tool: given(&request, Attribute::Subject).unwrap_or_default(),
+            prompt_start: &self.prompt_start,
+        }
+    }
+}
+
+/// What the rules need to know about an open question. An absent string is empty.
+pub(crate) struct QuestionView<'a> {
+    pub(crate) stage: QuestionStage,
+    /// The ids of the request and of its updates.
+    pub(crate) ids: [&'a str; 3],
+    pub(crate) asked_at: Position,
+    pub(crate) moved_at: Option<Position>,
+    /// How far the `seq` of an announcement may exceed that of the move. A later request is a new question.
+    pub(crate) announced_within: u64,
+    pub(crate) run: &'a str,
+    pub(crate) call: &'a str,
+    pub(crate) tool: &'a str,
+    /// The result of [`prompt_start`].
+    pub(crate) prompt_start: &'a str,
+}
+
+impl QuestionView<'_> {
+    /// Returns what an event of the question's session does to it. `is_for_terminal` is the result of that function.
+    #[inline]
+    pub(crate) fn effect_of(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
+        if event.epoch() > self.asked_at.epoch {
             return EventEffect::Closes;
         }
-        let follows = event.position() >= request.position();
+        let follows = event.position().is_none_or(|at| at >= self.asked_at);
         match role {
             EventRole::SessionEnd if follows => EventEffect::Closes,
-            EventRole::RunEnd if follows && run_of(event) == run_of(&request) => EventEffect::Closes,
-            EventRole::Outcome if !named_ids(event).any(|id| self.has_event(id)) => EventEffect::None,
+            EventRole::RunEnd if follows && run_of(event) == self.run => EventEffect::Closes,
+            EventRole::Outcome if !named_ids(event).any(|id| self.ids.contains(&id)) => EventEffect::None,
             EventRole::Outcome if !is_for_terminal => EventEffect::Closes,
-            EventRole::Outcome if self.moved_at().is_none() => EventEffect::Updates(QuestionStage::Moved),
+            EventRole::Outcome if self.moved_at.is_none() => EventEffect::Updates(QuestionStage::Moved),
+            _ if self.stage != QuestionStage::Moved => EventEffect::None,
+            _ if event.position().is_some_and(|at| Some(at) <= self.moved_at) => EventEffect::None,
             EventRole::Request if is_for_terminal && self.is_announced_by(event) => {
                 EventEffect::Updates(QuestionStage::Terminal)
             }
-            EventRole::Other if self.stage == QuestionStage::Moved => self.effect_of_step(event),
+            EventRole::Other => self.effect_of_step(event),
             _ => EventEffect::None,
         }
     }
 
-    /// Returns whether a request only announces this question's prompt in the terminal, as Claude Code's does.
+    /// Returns whether a request after the move only announces the prompt in the terminal, as Claude Code's does.
     fn is_announced_by(&self, request: &Event<'_>) -> bool {
-        let next = self.moved_at().map(|moved| Position { seq: moved.seq + 1, ..moved });
-        self.stage == QuestionStage::Moved && request.position() == next && given(request, Attribute::Subject).is_none()
+        let distance = request.seq().zip(self.moved_at).map_or(0, |(seq, moved)| seq.saturating_sub(moved.seq));
+        distance <= self.announced_within && given(request, Attribute::Subject).is_none()
     }
 
-    fn moved_at(&self) -> Option<Position> {
-        self.updates().next()?.position()
-    }
-
-    /// Returns whether an event shows that the agent no longer waits at its prompt.
+    /// Returns whether an event after the move shows that the agent no longer waits at its prompt.
     fn effect_of_step(&self, event: &Event<'_>) -> EventEffect {
         let kind = event.kind();
         let is_tool = kind.starts_with("tool.");
         let is_step = is_tool || matches!(kind, "run.started" | "session.started" | "delegation.subagent.stopped");
-        if !is_step || event.position() <= self.moved_at() {
-            return EventEffect::None;
-        }
-        let request = self.request();
-        let differs = |attribute| given(event, attribute).zip(given(&request, attribute)).is_some_and(|(a, b)| a != b);
+        let differs = |attribute, own: &str| !own.is_empty() && given(event, attribute).is_some_and(|text| text != own);
         // Subagents and parallel calls continue while one call waits.
-        let is_other_call = is_tool && kind != "tool.requested" && differs(Attribute::Cause);
-        if is_other_call || differs(Attribute::Run) {
+        let is_other_call = is_tool && kind != "tool.requested" && differs(Attribute::Cause, self.call);
+        if !is_step || is_other_call || differs(Attribute::Run, self.run) {
             return EventEffect::None;
         }
         // Qwen Code asks before it reports a call, so its questions name none.
-        if is_tool && given(&request, Attribute::Cause).is_none() { EventEffect::MayClose } else { EventEffect::Closes }
+        if is_tool && self.call.is_empty() { EventEffect::MayClose } else { EventEffect::Closes }
     }
 
     /// Ranks how well the request fits a tool call: first by which of its [`quotations`] the prompt has, then by the
     /// tool's name, and then by how early it moved.
-    pub(super) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
+    pub(crate) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
         let quoting = quotations.iter().rposition(|quotation| self.prompt_start.contains(quotation));
-        let is_same_tool = self.request().attribute(Attribute::Subject) == call.attribute(Attribute::Subject);
-        (quoting, is_same_tool, Reverse(self.moved_at()))
+        let is_same_tool = self.tool == given(call, Attribute::Subject).unwrap_or_default();
+        (quoting, is_same_tool, Reverse(self.moved_at))
     }
 }
 
 /// Returns the value of [`Question::prompt_start`] for a request.
-pub(super) fn prompt_start(request: &Event<'_>) -> Box<str> {
+pub(crate) fn prompt_start(request: &Event<'_>) -> Box<str> {
     let prompt = data_member(request, "prompt").and_then(Value::string).unwrap_or_default();
     format!("{}\n", &prompt[..prompt.floor_char_boundary(SEARCHED_BYTES)]).into()
 }
 
 /// Returns the texts by which a prompt may quote a tool call, the most certain last.
-pub(super) fn quotations(call: &Event<'_>) -> Vec<String> {
+pub(crate) fn quotations(call: &Event<'_>) -> Vec<String> {
     let Some(argument) = main_argument(call).filter(|argument| !argument.is_empty()) else { return Vec::new() };
     let start = &argument[..argument.floor_char_boundary(SEARCHED_BYTES / 2)];
     vec![start.to_owned(), format!("— {start} ("), format!("— {start}\n")]
@@ -233,7 +270,7 @@ fn main_argument(call: &Event<'_>) -> Option<String> {
 }
 
 /// Returns whether an event says that the agent asks in its terminal from now on.
-pub(super) fn is_for_terminal(event: &Event<'_>) -> bool {
+pub(crate) fn is_for_terminal(event: &Event<'_>) -> bool {
     match event.kind() {
         "attention.timeout" if TERMINAL_AGENTS.contains(&event.agent()) => true,
         "attention.timeout" | "attention.resolved" | REQUEST => excludes_relay(event),
@@ -252,7 +289,7 @@ pub(super) fn run_of<'a>(event: &Event<'a>) -> &'a str {
 }
 
 /// Returns an attribute unless it is absent or empty.
-pub(super) fn given<'a>(event: &Event<'a>, attribute: Attribute) -> Option<&'a str> {
+pub(crate) fn given<'a>(event: &Event<'a>, attribute: Attribute) -> Option<&'a str> {
     event.attribute(attribute).filter(|text| !text.is_empty())
 }
 

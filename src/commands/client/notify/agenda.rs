@@ -1,11 +1,11 @@
 //! Tracks the open questions and the ended runs that are still to be reported.
 //!
-//! A question opens and closes as on the watch page (`src/gateway/page/script/questions.js`). A reported question stays
-//! listed while it is open, so that its move to the terminal is not reported as a new question.
+//! A question closes by the relay's rules (`src/relay/questions/rules.rs`). A reported question stays listed while it
+//! is open, so that its move to the terminal is not reported as a new question.
 
 use std::collections::{HashMap, HashSet};
 
-use super::alert::{Alert, AlertKind, attribute, event_key, excludes_relay, parse_zoned_time_ms, session_name};
+use super::alert::{Alert, AlertKind, attribute, event_key, parse_zoned_time_ms, session_name};
 use super::presence::{PRESENCE, Presence};
 use crate::base::time::whole_ms;
 use crate::commands::client::attributes::EventAttributes;
@@ -14,6 +14,8 @@ use crate::commands::client::question_pages::{ListedQuestion, QuestionPage};
 use crate::commands::client::tail::positions::session_key;
 use crate::commands::client::tail::recent::RecentEvents;
 use crate::ops::config::NotifyCommand;
+use crate::relay::event::{Attribute, Event, Fingerprinter, Parser};
+use crate::relay::questions::rules::{self, EventEffect, EventRole, QuestionStage};
 
 /// Maximum number of alerts. Above it, the oldest is dropped: of the reported or silenced questions, else of the
 /// ended runs. An unsent question is dropped last.
@@ -27,9 +29,6 @@ const POSTPONE_MS_MAX: u64 = 300_000;
 /// How long a reported or silenced question stays listed after it began or expired, in milliseconds, unless `--max-age`
 /// is longer. A hook may hold a question for hours, and its message must still be cleared or sent afterwards.
 const REPORTED_MS: u64 = 86_400_000;
-
-/// These agents ask in their terminal after a question's timeout, even if the event does not say so.
-const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];
 
 /// How current the agenda is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,9 +106,14 @@ impl Agenda {
     /// Applies an event to the known alerts. Returns the new alert that it describes, if any.
     fn update_or_read(&mut self, text: &str, now_ms: u64) -> Option<Alert> {
         let attrs = EventAttributes::read(text);
-        self.close_questions(text, &attrs);
+        let mut parser = Parser::lenient(Fingerprinter::new());
+        let event =
+            parser.parse(text.as_bytes()).inspect_err(|fault| notice(&format!("invalid event: {fault}"))).ok()?;
+        if self.apply_to_questions(&event, &attrs.session) {
+            return None;
+        }
         let kind = match &*attrs.kind {
-            "attention.requested" if excludes_relay(attrs.data) => AlertKind::InTerminal,
+            "attention.requested" if rules::is_for_terminal(&event) => AlertKind::InTerminal,
             "attention.requested" => AlertKind::Question,
             "run.failed" => AlertKind::RunFailed,
             "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
@@ -125,30 +129,15 @@ impl Agenda {
             }
             _ => return None,
         };
-        // A hook publishes its open question again after a reconnect.
         let key = event_key(text);
         if self.alerts.iter().any(|known| known.key == key) {
             return None;
-        }
-        // Claude Code announces the terminal prompt that follows a timeout. That is the same question.
-        if kind == AlertKind::InTerminal && attribute(text, "subject").is_empty() {
-            if self.alerts.iter().any(|known| known.is_question_of(&attrs.session, &attrs.id)) {
-                return None;
-            }
-            let is_continued =
-                |known: &&mut Alert| known.kind == AlertKind::HandedOver && known.session == attrs.session;
-            if let Some(known) = self.alerts.iter_mut().rfind(is_continued) {
-                known.kind = kind;
-                known.other_ids.push(std::mem::replace(&mut known.id, attrs.id.to_string()));
-                self.is_changed = true;
-                return None;
-            }
         }
         let stated_ms = parse_zoned_time_ms(&attrs.time);
         let began_ms = self.local_time(stated_ms, now_ms);
         self.late += usize::from(self.phase == FeedPhase::Live && self.is_old(began_ms, now_ms));
         let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
-        Some(Alert::read(text, kind, name, began_ms, &self.command))
+        Some(Alert::read(&event, kind, name, began_ms, &self.command))
     }
 
     /// Returns when an event happened. A live one is new unless it is too old, because the agent's clock may differ.
@@ -183,10 +172,9 @@ impl Agenda {
 
     /// Removes the questions that a list shows to be closed, and returns their keys.
     pub(super) fn remove_unlisted(&mut self, list: &QuestionPage) -> Vec<String> {
-        let events = list.questions.iter().flat_map(ListedQuestion::events).map(EventAttributes::read);
-        let listed: HashSet<_> = events.map(|attrs| (attrs.session, attrs.id)).collect();
+        let listed: HashSet<_> = list.questions.iter().flat_map(ListedQuestion::events).map(session_and_id).collect();
         let removed = self.alerts.extract_if(.., |alert| {
-            let is_listed = listed.contains(&(alert.session.as_str().into(), alert.id.as_str().into()));
+            let is_listed = listed.contains(&(alert.session.clone(), alert.id.clone()));
             alert.is_lost &= !is_listed;
             // An agent may publish its question again after the relay's crash. That needs no second message, unless
             // the first one is cleared.
@@ -211,10 +199,10 @@ impl Agenda {
     }
 
     fn apply_listed(&mut self, question: &ListedQuestion, presence: &[Presence], now_ms: u64) {
-        let events: Vec<_> = question.events().map(EventAttributes::read).collect();
-        let is_same = |alert: &Alert| events.iter().any(|attrs| alert.is_question_of(&attrs.session, &attrs.id));
+        let events: Vec<_> = question.events().map(session_and_id).collect();
+        let is_same = |alert: &Alert| events.iter().any(|(session, id)| alert.is_question_of(session, id));
         let is_own = |presence: &&Presence| {
-            events.iter().any(|attrs| attrs.session == presence.session && attrs.id == presence.question)
+            events.iter().any(|(session, id)| *session == presence.session && *id == presence.question)
         };
         let presence = presence.iter().filter(is_own).max_by_key(|presence| presence.position);
         let is_known = self.alerts.iter().any(is_same);
@@ -250,53 +238,45 @@ impl Agenda {
         }
     }
 
-    /// Removes the questions that an event ends, and updates those that it moves to the terminal.
-    fn close_questions(&mut self, text: &str, attrs: &EventAttributes<'_>) {
-        let is_affected = |alert: &Alert| alert.kind.is_question() && alert.session == attrs.session;
-        if !self.alerts.iter().any(is_affected) {
-            return;
-        }
-        let (kind, run, subject) = (&*attrs.kind, attribute(text, "run"), attribute(text, "subject"));
-        let epoch = attrs.position.map_or(0, |position| position.epoch);
-        let seq = attrs.position.map_or(u64::MAX, |position| position.seq);
-        let hands_over = kind != "attention.answered"
-            && (excludes_relay(attrs.data)
-                || (kind == "attention.timeout" && TERMINAL_AGENTS.contains(&&*attrs.agent)));
-        let differ = |one: &str, other: &str| !one.is_empty() && !other.is_empty() && one != other;
-        let call = if kind == "tool.requested" || attrs.cause.is_empty() { &attrs.id } else { &attrs.cause };
-        // Qwen Code asks before it announces a call. A call ends one such wait: the oldest of those that fit it best.
-        let unlinked = self.alerts.iter().filter(|alert| {
-            let is_unlinked = is_affected(alert) && alert.kind == AlertKind::HandedOver && alert.call.is_empty();
-            is_unlinked
-                && kind.starts_with("tool.")
-                && epoch == alert.epoch
-                && seq >= alert.seq
-                && !differ(&run, &alert.run)
-        });
-        let best = unlinked.rev().max_by_key(|alert| alert.likeness(&subject, attrs.data));
-        let ended = best.filter(|_| self.closing_calls.is_new(&attrs.session, call)).map(|alert| alert.key.clone());
-        let (count, mut has_moved) = (self.alerts.len(), false);
-        self.alerts.retain_mut(|alert| match kind {
-            _ if !is_affected(alert) || epoch < alert.epoch => true,
-            _ if epoch > alert.epoch => false,
-            "attention.answered" | "attention.resolved" | "attention.timeout" => {
-                let is_named = alert.id == subject || alert.id == attrs.cause;
-                if is_named && hands_over {
-                    move_to_terminal(alert, attrs.position.map_or(0, |position| position.seq));
-                    has_moved = true;
-                }
-                !is_named || hands_over
+    /// Closes, moves or announces a session's questions. Returns whether the event belongs to an open question.
+    fn apply_to_questions(&mut self, event: &Event<'_>, session: &str) -> bool {
+        let role = EventRole::of(event);
+        let is_for_terminal = rules::is_for_terminal(event);
+        // A hook publishes its open question again after a reconnect.
+        let is_repeated = |alert: &Alert| alert.is_question_of(session, event.id()) && alert.epoch >= event.epoch();
+        let mut is_known = role == EventRole::Request && self.alerts.iter().any(is_repeated);
+        let mut candidates = Vec::new();
+        for index in (0..self.alerts.len()).rev() {
+            let alert = &mut self.alerts[index];
+            if !alert.kind.is_question() || alert.session != session {
+                continue;
             }
-            _ if seq < alert.seq => true,
-            "session.ended" => false,
-            "run.finished" | "run.failed" | "run.cancelled" => alert.run != run,
-            // Subagents and parallel calls continue while one call waits.
-            _ if alert.kind != AlertKind::HandedOver || differ(&run, &alert.run) => true,
-            _ if alert.call.is_empty() && kind.starts_with("tool.") => ended.as_ref() != Some(&alert.key),
-            "tool.requested" | "run.started" | "delegation.subagent.stopped" => false,
-            _ => !kind.starts_with("tool.") || differ(&attrs.cause, &alert.call),
-        });
-        self.is_changed |= has_moved || self.alerts.len() != count;
+            match alert.view().effect_of(event, role, is_for_terminal) {
+                EventEffect::None => continue,
+                EventEffect::Updates(QuestionStage::Terminal) if is_known => continue,
+                EventEffect::Closes => drop(self.alerts.remove(index)),
+                EventEffect::MayClose => candidates.push(alert.key.clone()),
+                EventEffect::Updates(QuestionStage::Terminal) => {
+                    alert.kind = AlertKind::InTerminal;
+                    alert.other_ids.push(std::mem::replace(&mut alert.id, event.id().to_owned()));
+                    is_known = true;
+                }
+                EventEffect::Updates(_) => {
+                    alert.other_ids.push(event.id().to_owned());
+                    move_to_terminal(alert, event.seq().unwrap_or(0));
+                }
+            }
+            self.is_changed = true;
+        }
+        let call = rules::given(event, Attribute::Cause).filter(|_| event.kind() != "tool.requested");
+        if !candidates.is_empty() && self.closing_calls.is_new(session, call.unwrap_or(event.id())) {
+            let quotations = rules::quotations(event);
+            let fitting = self.alerts.iter().enumerate().rev().filter(|(_, alert)| candidates.contains(&alert.key));
+            if let Some((index, _)) = fitting.max_by_key(|(_, alert)| alert.view().likeness(event, &quotations)) {
+                self.alerts.remove(index);
+            }
+        }
+        is_known
     }
 
     /// Remembers the name in a `session.started` event.
@@ -377,6 +357,10 @@ impl Agenda {
     }
 }
 
+fn session_and_id(text: &str) -> (String, String) {
+    (EventAttributes::read(text).session.into_owned(), attribute(text, "id"))
+}
+
 /// Applies a presence event that happened at `time_ms` to its question, unless a later one has been applied.
 fn set_presence(alert: &mut Alert, presence: &Presence, time_ms: u64) {
     if presence.position.epoch == alert.epoch && presence.position.seq > alert.presence_seq {
@@ -391,13 +375,14 @@ fn set_presence(alert: &mut Alert, presence: &Presence, time_ms: u64) {
 /// Notes that the event at `seq` has moved a question to the terminal, where it does not expire.
 const fn move_to_terminal(alert: &mut Alert, seq: u64) {
     alert.kind = AlertKind::HandedOver;
-    alert.seq = seq;
+    alert.moved_seq = Some(seq);
     alert.expires_ms = None;
     alert.needs_hold = false;
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
     use std::time::Duration;
 
     use super::*;
@@ -408,6 +393,15 @@ mod tests {
     const NOW: u64 = 1_767_225_600_000;
     const ASK: &str = r#""type":"attention.requested","id":"q","run":"r","cause":"call""#;
     const TIMEOUT: &str = r#""type":"attention.timeout","id":"t","subject":"q","data":{"respond_via":["oob"]}"#;
+
+    /// Returns an event with these members, and with defaults for the others. The default `seq` rises.
+    fn event(members: &str) -> String {
+        static SEQ: AtomicU64 = AtomicU64::new(1);
+        let seq = format!(r#""seq":{}"#, SEQ.fetch_add(1, Ordering::Relaxed));
+        let defaults = [r#""aep":"0.1""#, r#""id":"e""#, r#""time":"?""#, r#""source":"x""#, r#""agent":"a""#, &seq];
+        let missing = defaults.into_iter().filter(|member| !members.contains(member.split(':').next().unwrap()));
+        format!(r#"{{"session":"s",{members},{}}}"#, missing.collect::<Vec<_>>().join(","))
+    }
 
     fn agenda(phase: FeedPhase, events: &[&str]) -> Agenda {
         let command = NotifyCommand {
@@ -426,7 +420,7 @@ mod tests {
         };
         let mut agenda = Agenda::new(&command, Vec::new(), 0);
         agenda.set_phase(phase);
-        events.iter().for_each(|members| agenda.apply(&format!(r#"{{"session":"s","seq":1,{members}}}"#), NOW));
+        events.iter().for_each(|members| agenda.apply(&event(members), NOW));
         agenda
     }
 
@@ -438,7 +432,7 @@ mod tests {
     fn a_question_is_reported_only_while_its_agent_waits() {
         use AlertKind::{HandedOver, InTerminal, Question};
         let announced = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
-        let cases: [(&[&str], &[AlertKind]); 11] = [
+        let cases: [(&[&str], &[AlertKind]); 15] = [
             (&[ASK, ASK], &[Question]),
             (&[ASK, r#""type":"attention.answered","subject":"q""#], &[]),
             (&[ASK, r#""type":"attention.resolved","subject":"other""#], &[Question]),
@@ -449,7 +443,11 @@ mod tests {
             (&[ASK, r#""type":"tool.requested","epoch":1"#], &[]),
             (&[ASK, TIMEOUT, r#""type":"tool.completed","cause":"other""#], &[HandedOver]),
             (&[ASK, TIMEOUT, r#""type":"tool.completed","cause":"call""#], &[]),
+            (&[ASK, TIMEOUT, r#""type":"session.started""#], &[]),
             (&[ASK, TIMEOUT, announced], &[InTerminal]),
+            (&[ASK, TIMEOUT, r#""type":"tool.completed","cause":"other""#, announced], &[InTerminal]),
+            (&[ASK, TIMEOUT, announced, r#""type":"attention.resolved","subject":"q""#], &[]),
+            (&[&ASK.replace(r#""q""#, r#""\ud83d""#), r#""type":"attention.answered","subject":"\ud83d""#], &[]),
         ];
         for (events, expected) in cases {
             assert_eq!(due(&agenda(FeedPhase::Live, events)), expected, "{events:?}");
@@ -482,7 +480,6 @@ mod tests {
     }
 
     fn list(request: &str, updates: &[&str], reason: Option<&str>) -> QuestionPage {
-        let event = |members: &str| format!(r#"{{"session":"s",{members}}}"#);
         let question = ListedQuestion {
             json: String::new(),
             request: event(request),
@@ -508,11 +505,11 @@ mod tests {
             agenda.add_listed(&list(events[2], updates, None), &[], NOW);
             agenda.mark_reported(&agenda.alerts.clone(), "message");
             for members in events {
-                agenda.apply(&format!(r#"{{"session":"s",{members}}}"#), NOW);
+                agenda.apply(&event(members), NOW);
                 let reported: Vec<bool> = agenda.alerts.iter().map(|alert| alert.is_reported).collect();
                 assert_eq!(reported, [true], "{members} after {updates:?}");
             }
-            agenda.apply(r#"{"session":"s","seq":7,"type":"run.finished","run":"r"}"#, NOW);
+            agenda.apply(&event(r#""seq":7,"type":"run.finished","run":"r""#), NOW);
             assert!(agenda.alerts.is_empty());
         }
     }
@@ -532,7 +529,7 @@ mod tests {
     fn a_question_is_not_reported_while_its_latest_presence_is_at_the_desk() {
         use AlertKind::{HandedOver, InTerminal, Question};
         let [present, absent, back] = [presence(2, "true"), presence(3, "false"), presence(4, "true")];
-        let announced = r#""type":"attention.requested","seq":9,"id":"n","data":{"respond_via":["oob"]}"#;
+        let announced = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
         let both = format!(r#"{ASK},"data":{{"respond_via":["control","oob"]}}"#);
         let cases: [(&[&str], &[AlertKind]); 13] = [
             (&[&both], &[Question]),
@@ -559,7 +556,7 @@ mod tests {
         let later = NOW + 7_200_000;
         let mut agenda = agenda(FeedPhase::Live, &[ASK, &presence(2, "true")]);
         agenda.drop_old(later);
-        agenda.apply(&format!(r#"{{"session":"s",{}}}"#, presence(3, "false")), later);
+        agenda.apply(&event(&presence(3, "false")), later);
         agenda.drop_old(later);
         assert_eq!(agenda.unreported(later).map(|alert| alert.due_ms).collect::<Vec<_>>(), [NOW + 5000]);
     }
@@ -589,7 +586,7 @@ mod tests {
         let started = r#""type":"session.started","data":{"label":"\u00e9\ud83d"}"#;
         let mut agenda = agenda(FeedPhase::Live, &[started]);
         agenda.command.capture = "redacted".to_owned();
-        agenda.apply(&format!(r#"{{"session":"s","agent":"a",{ASK},"data":{{"prompt":"a\nb \ud83d"}}}}"#), NOW);
+        agenda.apply(&event(&format!(r#"{ASK},"data":{{"prompt":"a\nb \ud83d"}}"#)), NOW);
         let Alert { who, detail, .. } = &agenda.alerts[0];
         assert_eq!((&**who, &**detail), ("a in é\u{fffd}", "a ↵ b \u{fffd}"));
     }
@@ -605,7 +602,7 @@ mod tests {
         agenda.mark_reported(&agenda.alerts.clone(), "message");
         for (hours, members) in [(2, ask.as_str()), (11, TIMEOUT), (11, announced)] {
             agenda.drop_old(NOW + hours * HOUR);
-            agenda.apply(&format!(r#"{{"session":"s","seq":1,{members}}}"#), NOW + hours * HOUR);
+            agenda.apply(&event(members), NOW + hours * HOUR);
             let listed: Vec<_> = agenda.alerts.iter().map(|alert| (alert.is_reported, &*alert.message_id)).collect();
             assert_eq!((listed, agenda.late), (vec![(true, "message")], 0), "{members}");
         }
@@ -638,6 +635,7 @@ mod tests {
         for (tool, data, waiting) in [
             ("shell", r#"{"args_redacted":{"command":"ls"}}"#, ["0", "2"]),
             ("shell", r#"{"args":{"command":"ls -l"}}"#, ["1", "2"]),
+            ("other", r#"{"args":{"cmd":["ls"]}}"#, ["0", "2"]),
             ("edit", "{}", ["0", "1"]),
             ("shell", "{}", ["1", "2"]),
         ] {
@@ -656,7 +654,7 @@ mod tests {
             agenda.postpone(&refused, NOW + age);
             assert_eq!((&*agenda.alerts[1].id, agenda.alerts[1].due_ms), ("refused", NOW + age + delay));
         }
-        agenda.apply(r#"{"type":"run.failed","id":"later"}"#, NOW + 500);
+        agenda.apply(&event(r#""type":"run.failed","id":"later""#), NOW + 500);
         assert_eq!(agenda.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), ["q", "later", "refused"]);
         agenda.postpone(&agenda.alerts.clone(), NOW + 2000);
         assert!(agenda.alerts.iter().all(|alert| alert.due_ms == NOW + 3500), "a summary stays together");
@@ -669,7 +667,7 @@ mod tests {
         let mut agenda = agenda(FeedPhase::Live, &events);
         assert_eq!((agenda.alerts.len(), agenda.dropped, agenda.alerts[0].kind), (ALERTS_MAX, 1, AlertKind::Question));
         agenda.postpone(&agenda.alerts.clone(), NOW);
-        agenda.apply(r#"{"type":"run.failed","id":"newest"}"#, NOW + 1);
+        agenda.apply(&event(r#""type":"run.failed","id":"newest""#), NOW + 1);
         assert_eq!((agenda.alerts.len(), &*agenda.alerts[0].id), (ALERTS_MAX, "newest"));
     }
 }

@@ -4,18 +4,18 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::base::time::whole_ms;
-use crate::commands::client::attributes::{EventAttributes, attribute_text, readable_text};
+use crate::commands::client::attributes::{EventAttributes, readable_text};
 use crate::commands::terminal::printable;
 use crate::ops::config::{NotifyCommand, NotifyFormat};
-use crate::wire::json::{Kind, Value, value_at};
+use crate::relay::event::{Attribute, Event, Position};
+use crate::relay::questions::rules::{self, QuestionStage, QuestionView};
+use crate::wire::json::{Kind, unescape, value_at};
 use crate::wire::timestamp;
 
 /// Maximum bytes of an agent's or a session's name in a message. A longer name is truncated.
 const NAME_BYTES_MAX: usize = 80;
 /// Maximum bytes of a prompt, error or summary in a message. Longer text is truncated.
 const DETAIL_BYTES_MAX: usize = 400;
-/// Maximum bytes of a permission request that are compared with a tool call. The rest is ignored.
-const REQUEST_BYTES_MAX: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -54,14 +54,15 @@ pub(super) struct Alert {
     /// The tool that a question is about.
     #[serde(default)]
     pub(super) tool: String,
-    /// The start of a hook's permission request, from its command or path on. It is content that `--capture` may not
-    /// allow, so it is neither sent nor saved.
+    /// The start of the prompt. It is content that `--capture` may not allow, so it is neither sent nor saved.
     #[serde(skip)]
-    pub(super) request: String,
+    pub(super) prompt_start: String,
     pub(super) epoch: u64,
-    /// The `seq` of the event, or of the one that moved its question to the terminal.
     #[serde(default)]
     pub(super) seq: u64,
+    /// The `seq` of the event that moved the question to the terminal.
+    #[serde(default)]
+    pub(super) moved_seq: Option<u64>,
     /// The agent and the session, ready to be shown.
     pub(super) who: String,
     /// The prompt, error or summary, ready to be shown. Empty unless `--capture` allows it.
@@ -94,12 +95,13 @@ pub(super) struct Alert {
 impl Alert {
     /// Describes an event that happened at `began_ms`. `name` is its session's name, if that is known.
     pub(super) fn read(
-        text: &str,
+        event: &Event<'_>,
         kind: AlertKind,
         name: Option<&str>,
         began_ms: u64,
         command: &NotifyCommand,
     ) -> Self {
+        let text = event.raw_text();
         let attrs = EventAttributes::read(text);
         let member = |name| attrs.data.and_then(|data| data.member(name));
         let detail = match kind {
@@ -110,20 +112,20 @@ impl Alert {
         };
         let expires_ms = member("expires_at").and_then(|expiry| expiry_ms(&attrs.time, &expiry.string()?, began_ms));
         let session = name.map_or_else(|| shown_name(&attrs.session), str::to_owned);
-        let prompt = member("prompt").map(readable_text).unwrap_or_default();
-        let request = prompt.split_once(" — ").map_or("", |(_, request)| request);
+        let given = |attribute| event.attribute(attribute).unwrap_or_default().to_owned();
         Self {
             key: event_key(text),
             kind,
-            id: attrs.id.to_string(),
+            id: given(Attribute::Id),
             other_ids: Vec::new(),
             session: attrs.session.to_string(),
-            run: attribute(text, "run"),
-            call: attrs.cause.to_string(),
-            tool: attribute(text, "subject"),
-            request: request[..request.floor_char_boundary(REQUEST_BYTES_MAX)].to_owned(),
-            epoch: attrs.position.map_or(0, |position| position.epoch),
-            seq: attrs.position.map_or(0, |position| position.seq),
+            run: given(Attribute::Run),
+            call: given(Attribute::Cause),
+            tool: given(Attribute::Subject),
+            prompt_start: rules::prompt_start(event).into(),
+            epoch: event.epoch(),
+            seq: event.seq().unwrap_or(0),
+            moved_seq: None,
             who: format!("{} in {session}", shown_name(&attrs.agent)),
             detail: detail.map(|detail| shown(&readable_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
@@ -147,11 +149,11 @@ impl Alert {
 
     /// Returns whether this is the question that a session's event asks, moves or announces.
     pub(super) fn is_question_of(&self, session: &str, id: &str) -> bool {
-        self.kind.is_question() && self.session == session && self.has_event(id)
+        self.kind.is_question() && self.session == session && self.ids().any(|own| own == id)
     }
 
-    fn has_event(&self, id: &str) -> bool {
-        self.id == id || self.other_ids.iter().any(|other| other == id)
+    fn ids(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.id).chain(&self.other_ids).map(String::as_str)
     }
 
     /// Returns whether a message is still owed for it.
@@ -163,22 +165,33 @@ impl Alert {
         self.expires_ms.is_some_and(|expiry| expiry <= now_ms)
     }
 
-    /// Rates how well a tool event fits this question: by its tool, and then by its command or path.
-    pub(super) fn likeness(&self, tool: &str, data: Option<Value<'_>>) -> (bool, bool) {
-        let arguments = data.and_then(|data| data.member("args").or_else(|| data.member("args_redacted")));
-        let main =
-            arguments.and_then(|arguments| arguments.member("command").or_else(|| arguments.member("file_path")));
-        let is_quoted = main.map(readable_text).is_some_and(|main| {
-            let rest = self.request.strip_prefix(&main[..main.floor_char_boundary(REQUEST_BYTES_MAX)]);
-            // A description in parentheses or further lines may follow.
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('\n') || rest.starts_with(" ("))
-        });
-        (self.tool == tool, is_quoted)
+    /// Describes a question to the closing rules.
+    pub(super) fn view(&self) -> QuestionView<'_> {
+        let stage = match self.kind {
+            AlertKind::InTerminal => QuestionStage::Terminal,
+            AlertKind::HandedOver => QuestionStage::Moved,
+            _ => QuestionStage::Asked,
+        };
+        let mut ids = self.ids();
+        // Version 0.4.0 saved no `moved_seq`.
+        let moved_seq = self.moved_seq.or((stage == QuestionStage::Moved).then_some(self.seq));
+        QuestionView {
+            stage,
+            ids: std::array::from_fn(|_| ids.next().unwrap_or_default()),
+            asked_at: Position { epoch: self.epoch, seq: self.seq },
+            moved_at: moved_seq.map(|seq| Position { epoch: self.epoch, seq }),
+            // A presence event or a subagent's step before the announcement must not cause a second message.
+            announced_within: u64::MAX,
+            run: &self.run,
+            call: &self.call,
+            tool: &self.tool,
+            prompt_start: &self.prompt_start,
+        }
     }
 
     /// Returns the bytes of the fields whose length an agent controls.
     pub(super) fn bytes(&self) -> usize {
-        [&self.id, &self.session, &self.run, &self.call, &self.tool, &self.request, &self.event]
+        [&self.id, &self.session, &self.run, &self.call, &self.tool, &self.prompt_start, &self.event]
             .into_iter()
             .chain(&self.other_ids)
             .map(String::len)
@@ -193,16 +206,11 @@ pub(super) fn event_key(text: &str) -> String {
     hash.iter().take(16).fold("msg_".to_owned(), |key, byte| key + &format!("{byte:02x}"))
 }
 
-/// Returns an event's string attribute, or "" if it has none.
+/// Returns an event's string attribute, or "" if it has none. As in an [`Event`], a lone surrogate stays escaped.
 pub(super) fn attribute(text: &str, name: &str) -> String {
     let value = value_at(text.trim_start(), 0).and_then(|event| event.member(name));
-    value.map(attribute_text).unwrap_or_default().into_owned()
-}
-
-/// Returns whether a payload says that the question cannot be answered through the relay.
-pub(super) fn excludes_relay(data: Option<Value<'_>>) -> bool {
-    let channels = data.and_then(|data| data.member("respond_via")).filter(|channels| channels.kind == Kind::Array);
-    channels.is_some_and(|channels| !channels.elements().any(|channel| attribute_text(channel) == "control"))
+    let raw = value.and_then(|value| value.raw_string()).unwrap_or_default();
+    unescape(raw).unwrap_or(raw.into()).into_owned()
 }
 
 fn shown_name(name: &str) -> String {

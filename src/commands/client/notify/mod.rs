@@ -93,7 +93,8 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
         return Ok(0);
     }
 
-    let progress = NotifyProgress { agenda: Agenda::new(command, alerts, now_ms()), state, is_failing: false, has_test: false };
+    let progress =
+        NotifyProgress { agenda: Agenda::new(command, alerts, now_ms()), state, is_failing: false, has_test: false };
     let test = DeliveryTestFile::of(command);
     let notifier = Arc::new(Notifier { progress: Mutex::new(progress), changed: Condvar::new(), test });
     let holds = command.link.is_some().then(|| hold::start(Arc::clone(&link))).transpose()?;
