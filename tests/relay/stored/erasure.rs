@@ -1,12 +1,26 @@
 //! `DELETE /history` and `aep-relay erase`, and the grants that apply to stored events.
 
+use std::io::ErrorKind;
+
 use super::*;
 
 const SECRET: &str = "hunter2-leaked";
 const SESSION: &str = "team-a/leaky session";
 
+/// Reads a directory's files one by one. A write-ahead log comes first, because a checkpoint can move its content into
+/// the database at any moment.
+fn contents(directory: &Path) -> impl Iterator<Item = String> {
+    let mut paths = files(directory);
+    paths.sort_by_key(|path| !path.to_string_lossy().ends_with("-wal"));
+    paths.into_iter().map(|path| match fs::read(&path) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        Err(error) => panic!("cannot read {}: {error}", path.display()),
+    })
+}
+
 pub(super) fn is_in_files(directory: &Path, text: &str) -> bool {
-    files(directory).iter().any(|file| String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).contains(text))
+    contents(directory).any(|content| content.contains(text))
 }
 
 fn leaked(seq: u64) -> String {
@@ -15,6 +29,20 @@ fn leaked(seq: u64) -> String {
 
 fn erase(relay: &Relay, session: &str) -> Response {
     relay.request("DELETE", &query("/history", &[("session", session)]), &[], b"")
+}
+
+#[test]
+fn a_search_of_the_files_finds_text_that_a_checkpoint_moves_meanwhile() {
+    for files_before in 0..3 {
+        let directory = scratch_directory("checkpoint");
+        let database = rusqlite::Connection::open(directory.join("history.db")).unwrap();
+        database.execute_batch(&format!("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT '{SECRET}'")).unwrap();
+        let mut unread = contents(&directory);
+        let mut read: Vec<String> = unread.by_ref().take(files_before).collect();
+        database.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+        read.extend(unread);
+        assert!(read.concat().contains(SECRET), "the checkpoint came after {files_before} files");
+    }
 }
 
 #[test]
