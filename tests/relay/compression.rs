@@ -375,11 +375,20 @@ fn an_http_1_0_stream_is_one_gzip_member_without_chunks() {
 
 #[test]
 fn history_is_compressed_and_the_connection_serves_the_next_requests() {
+    expect_compressed_pages("/history?session=s&limit=200", "events");
+}
+
+#[test]
+fn questions_are_compressed_and_the_connection_serves_the_next_requests() {
+    expect_compressed_pages("/questions?limit=200", "questions");
+}
+
+/// Checks a route that lists 200 questions in the member `list`.
+fn expect_compressed_pages(target: &str, list: &str) {
     let relay = relay(|_| {});
-    relay.publish(&(1..=200).map(|seq| noisy(seq, 2000).build()).collect::<Vec<_>>());
-    let target = "/history?session=s&limit=200";
+    relay.publish(&(1..=200).map(|seq| noisy(seq, 2000).kind("attention.requested").build()).collect::<Vec<_>>());
     let plain = relay.get(target);
-    assert_eq!((plain.field("content-encoding"), plain.json()["events"].as_array().unwrap().len()), (None, 200));
+    assert_eq!((plain.field("content-encoding"), plain.json()[list].as_array().unwrap().len()), (None, 200));
     let mut http = Http::connect(&relay);
     let (compressed, uncompressed) = (request("GET", target, &[GZIP], b""), request("GET", target, &[], b""));
     let old = format!("GET {target} HTTP/1.0\r\nConnection: keep-alive\r\nAccept-Encoding: gzip\r\n\r\n");
