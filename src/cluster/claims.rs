@@ -14,6 +14,7 @@ use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::Control;
 use crate::relay::mail::cluster::{ClaimDetails, RosterQuery};
 use crate::relay::mail::share::Sizes;
+use crate::relay::owner::commands::choose_target;
 use crate::wire::json::{self, Value};
 
 /// A relay's instance and one of its connections.
@@ -166,15 +167,12 @@ impl ClaimTable {
 
     /// Returns the error that a command of the type `kind` would get in a session.
     pub(super) fn refusal(&self, session: &str, kind: &str) -> Option<Code> {
-        let mut holders = self.holders(session);
-        let Some(held) = holders.next().and_then(|holder| self.by_holder.get(&holder)) else {
-            return Some(Code::NoRoute);
+        let accepts = |held: &&HeldClaims| {
+            let declared = json::value_at(&held.details.members, 0).and_then(|members| members.present("control"));
+            Control::new(declared.map(|control| control.text)).accepts(kind)
         };
-        if holders.next().is_some() {
-            return Some(Code::Ambiguous);
-        }
-        let declared = json::value_at(&held.details.members, 0).and_then(|members| members.present("control"));
-        (!Control::new(declared.map(|control| control.text)).accepts(kind)).then_some(Code::Unsupported)
+        let claimants = self.holders(session).filter_map(|holder| self.by_holder.get(&holder));
+        choose_target(claimants, accepts).err().map(|(code, _)| code)
     }
 
     /// Returns each claim's connection, session and details, and whether it is a restored one.

@@ -94,8 +94,7 @@ impl ClusterNode {
                         Some(asker) => {
                             let session = event.session().unwrap_or_default();
                             self.cores.question(event, arrival, asker.principal);
-                            let is_held = self.view.claims.holders(session).next().is_some();
-                            self.cores.claim(session, asker.client.as_deref(), is_held);
+                            self.cores.claim(session, asker.client.as_deref(), &self.view.claims);
                         }
                     }
                 }),

@@ -61,7 +61,7 @@ impl ClusterNode {
             self.context.shared.counts.lapsed_claims.forget(client, session);
         }
         if self.view.claims.begin(holder, session, (members, client.clone()), restored) {
-            self.cores.claim(session, self.view.claims.client_of(session).map(ClientTag::key), true);
+            self.cores.claim(session, self.view.claims.client_of(session).map(ClientTag::key), &self.view.claims);
             // This relay's cores count their own claims.
             if let Some(client) = client.filter(|_| !restored && holder.0 != self.context.instance) {
                 self.context.shared.counts.siblings.count_claim(&client, None);
@@ -113,7 +113,7 @@ impl ClusterNode {
 
     pub(super) fn on_unclaim(&mut self, holder: ClaimHolder, session: &str, lapsed: bool) {
         let client = self.view.claims.end(holder, session);
-        self.cores.claim(session, None, self.view.claims.holders(session).next().is_some());
+        self.cores.claim(session, None, &self.view.claims);
         if let Some(client) = client.filter(|_| lapsed) {
             lapse(&self.context, &client, &[session], self.commands.stream_ms());
         }
@@ -128,7 +128,7 @@ impl ClusterNode {
             lapse(&self.context, client, sessions, now_ms);
         });
         for session in ended {
-            self.cores.claim(&session, None, self.view.claims.holders(&session).next().is_some());
+            self.cores.claim(&session, None, &self.view.claims);
         }
     }
 }

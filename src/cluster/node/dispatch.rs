@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use crate::cluster::ClusterContext;
+use crate::cluster::claims::ClaimTable;
 use crate::cluster::writer::EventRun;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::Event;
@@ -67,7 +68,8 @@ impl CoreDispatch {
     }
 
     /// Tells a session's owner of its latest claimant's key, and whether it is claimed now, in case it has a question.
-    pub(super) fn claim(&mut self, session: &str, client: Option<&str>, is_held: bool) {
+    pub(super) fn claim(&mut self, session: &str, client: Option<&str>, claims: &ClaimTable) {
+        let is_held = claims.holders(session).next().is_some();
         let news = ClaimNews { session: session.into(), client: client.map(Box::from), is_held };
         self.push(self.context.shared.owners.owner_of(session), FeedItem::Claim(Box::new(news)));
     }

@@ -19,13 +19,6 @@ pub struct Claims {
     restored: HashMap<Arc<str>, Vec<Claimant>>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub enum Claimants<'a> {
-    None,
-    Only(&'a Claimant),
-    Several,
-}
-
 impl Claims {
     /// Adds a claim, unless the connection already has it.
     pub fn begin(&mut self, session: &Arc<str>, claimant: Claimant) {
@@ -51,15 +44,6 @@ impl Claims {
                     shrink(table);
                 }
             }
-        }
-    }
-
-    #[must_use]
-    pub fn of(&self, session: &str) -> Claimants<'_> {
-        match self.all(session) {
-            [] => Claimants::None,
-            [only] => Claimants::Only(only),
-            _ => Claimants::Several,
         }
     }
 
@@ -91,13 +75,13 @@ mod tests {
         let mut claims = Claims::default();
         claims.begin(&"s".into(), claimant(1));
         claims.begin(&"s".into(), claimant(1));
-        assert!(matches!(claims.of("s"), Claimants::Only(_)));
+        assert_eq!(claims.all("s"), [claimant(1)]);
         claims.begin(&"s".into(), claimant(2));
-        assert_eq!(claims.of("s"), Claimants::Several);
+        assert_eq!(claims.all("s"), [claimant(1), claimant(2)]);
         claims.end("s", claimant(1).at);
-        assert_eq!(claims.of("s"), Claimants::Only(&claimant(2)));
+        assert_eq!(claims.all("s"), [claimant(2)]);
         claims.end("s", claimant(2).at);
-        assert_eq!(claims.of("s"), Claimants::None);
+        assert_eq!(claims.all("s"), []);
         assert!(claims.by_session.is_empty());
     }
 }

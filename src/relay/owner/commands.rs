@@ -18,7 +18,7 @@ use crate::relay::event::{Batch, Event};
 use crate::relay::mail::claim::{ClaimNote, Claimant, PROBED_CLAIMANTS_MAX};
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::{Command, OwnedBatch, RelayMail, RelayMailQueue, Routed};
-use crate::relay::owner::claims::{Claimants, Claims};
+use crate::relay::owner::claims::Claims;
 
 pub(crate) const NO_CLAIMANT: &str = "no connected agent receives commands for this session; the agent must first publish to the session over a \
      WebSocket";
@@ -27,6 +27,18 @@ pub(crate) const SEVERAL_CLAIMANTS: &str =
 pub(crate) const NOT_ACCEPTED: &str =
     "the agent does not accept this command: its hello message does not list the command in control.accepts";
 pub(crate) const TARGET_GONE: &str = "the agent was disconnected before the command could be sent";
+
+/// Returns the only one of a session's claimants if that `accepts` a command, or else the command's error.
+pub(crate) fn choose_target<T>(
+    mut claimants: impl Iterator<Item = T>,
+    accepts: impl FnOnce(&T) -> bool,
+) -> Result<T, (Code, &'static str)> {
+    let first = claimants.next().ok_or((Code::NoRoute, NO_CLAIMANT))?;
+    if claimants.next().is_some() {
+        return Err((Code::Ambiguous, SEVERAL_CLAIMANTS));
+    }
+    Some(first).filter(accepts).ok_or((Code::Unsupported, NOT_ACCEPTED))
+}
 
 /// A command that waits for the confirmation of its target's core.
 #[derive(Debug)]
@@ -101,12 +113,8 @@ impl OwnerCommands {
 
     /// Returns the connection that a command of the type `kind` would go to, or the error that it would get.
     pub(super) fn target(&self, session: &str, kind: &str) -> Result<(CoreId, ConnId), (Code, &'static str)> {
-        match self.claims.of(session) {
-            Claimants::None => Err((Code::NoRoute, NO_CLAIMANT)),
-            Claimants::Several => Err((Code::Ambiguous, SEVERAL_CLAIMANTS)),
-            Claimants::Only(claimant) if claimant.control.accepts(kind) => Ok(claimant.at),
-            Claimants::Only(_) => Err((Code::Unsupported, NOT_ACCEPTED)),
-        }
+        let claimants = self.claims.all(session).iter();
+        choose_target(claimants, |claimant| claimant.control.accepts(kind)).map(|claimant| claimant.at)
     }
 
     pub(super) fn unclaim(&mut self, at: (CoreId, ConnId), sessions: &[Box<str>]) {
