@@ -22,6 +22,7 @@ use crate::schemas::assert_valid;
 use crate::support::wait::wait_within;
 use crate::support::*;
 
+pub const PRESENCE: &str = "x.aep-relay.attention.presence";
 /// How long an agent may take to start on a busy machine.
 const START_TIME: Duration = Duration::from_secs(120);
 const HELD: &[&str] = &["--wait=5m", "--wait-unattended=5s"];
@@ -284,7 +285,10 @@ impl TerminalAgent {
     pub fn next(&mut self, kind: &str) -> Value {
         loop {
             let event = self.socket.json();
-            self.events.extend(event["seq"].is_u64().then(|| event.clone()));
+            // Whether the monitor sees a key before the agent continues is a matter of timing.
+            if event["seq"].is_u64() && event["type"] != PRESENCE {
+                self.events.push(event.clone());
+            }
             if event["type"] == kind {
                 return event;
             }
@@ -301,7 +305,11 @@ impl TerminalAgent {
     }
 
     pub fn answer(&mut self, question: &Value, option: &str) {
-        let data = json!({"answer": {"option": option}}).to_string();
+        self.reply(question, &json!({"option": option}));
+    }
+
+    pub fn reply(&mut self, question: &Value, answer: &Value) {
+        let data = json!({"answer": answer}).to_string();
         self.socket.text(respond_to(question, "answer").data(&data).build());
     }
 
@@ -338,9 +346,11 @@ impl TerminalAgent {
         });
     }
 
-    /// Asserts the types of all events that have been read.
+    /// Asserts the types of all events that have been read. Reports of presence are left out, because they depend on
+    /// when the hook notices a key.
     pub fn expect_types(&self, expected: &str) {
-        let types: Vec<&str> = self.events.iter().map(|event| event["type"].as_str().unwrap()).collect();
+        let types = self.events.iter().map(|event| event["type"].as_str().unwrap());
+        let types: Vec<&str> = types.filter(|kind| *kind != "x.aep-relay.attention.presence").collect();
         assert_eq!(types.join(" "), expected);
         let known = self.events.iter().filter(|event| !event["type"].as_str().unwrap().starts_with("x."));
         assert_valid(&known.map(Value::to_string).collect::<Vec<_>>());

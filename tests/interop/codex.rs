@@ -3,6 +3,7 @@
 //! Codex runs only in a network namespace that has nothing but loopback, with an empty environment and a temporary
 //! home directory. `AEP_CODEX` names the program.
 
+mod daemon;
 mod notify;
 mod setup;
 mod sign_on;
@@ -87,7 +88,7 @@ fn inside_the_network_namespace() {
         let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"agent":"codex"}"#)]);
         let mut exec = start_codex(&home, &project);
         page.press("#sessions button", "question waiting");
-        page.wait_for(".question pre", &format!("Working directory: ~/{button}"));
+        page.wait_for(".question h3 a", &format!("~/{button}"));
         page.wait_for(".question .command", "touch hello.txt");
         page.wait_for(".question pre", "(Create hello.txt?)");
         assert!(!project.join("hello.txt").exists());
@@ -153,7 +154,8 @@ fn trusted_hooks(home: &Home) -> String {
     let found = &listed["result"]["data"][0];
     assert_eq!((&found["errors"], &found["warnings"]), (&json!([]), &json!([])), "{listed}");
     let hooks = found["hooks"].as_array().unwrap();
-    assert_eq!(hooks.len(), 11, "Codex knows every installed hook: {listed}");
+    let ours = hooks.iter().filter(|hook| hook["command"].as_str().unwrap().contains(" hook codex "));
+    assert_eq!(ours.count(), 11, "Codex knows every installed hook: {listed}");
     let statuses: Vec<&str> = hooks.iter().filter_map(|hook| hook["statusMessage"].as_str()).collect();
     assert!(matches!(statuses[..], [status] if status.starts_with("Waiting for an answer on http")), "{listed}");
     hooks

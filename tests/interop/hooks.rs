@@ -11,6 +11,7 @@ mod mapping;
 mod presence;
 mod proxy;
 mod questions;
+mod reactions;
 mod refusals;
 mod simulated;
 mod team;
@@ -30,6 +31,8 @@ use crate::support::*;
 pub const TOKEN: &str = "sesame-token";
 /// Keeps a busy test machine from being mistaken for a slow relay.
 pub const PATIENT: &str = "--timeout=15s";
+
+pub const ONLY_IN_TERMINAL: &str = "The agent takes this answer only in its terminal.";
 
 /// A temporary home directory.
 pub struct Home(pub PathBuf);

@@ -2,19 +2,19 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
 use super::{CONFIG, run_in_network_namespace, trusted_hooks};
-use crate::agents::{AWAY, ModelReply, ScriptedModel, TerminalAgent};
+use crate::agents::{AWAY, ModelReply, PRESENCE, ScriptedModel, TerminalAgent};
+use crate::hooks::{Home, ONLY_IN_TERMINAL};
 use crate::notify::{Notify, Ntfy};
 use crate::support::free_address;
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
-fn the_daemon_of_the_real_codex_waits_only_while_its_user_is_away() {
+fn without_its_daemon_the_real_codex_waits_only_while_its_user_is_away() {
     run_in_network_namespace(presence_inside_the_network_namespace);
 }
 
@@ -32,10 +32,7 @@ fn the_real_codex_exec_waits_for_an_answer_although_its_user_has_just_typed() {
 }
 
 fn presence_inside_the_network_namespace() {
-    // By default, a daemon without a terminal runs the hooks.
-    let (mut codex, model) = start(&CONFIG.replace("daemon_auto_start = false", ""), "go");
-    let daemon = CodexDaemon(codex.home.0.join(".codex/app-server-daemon"));
-    assert!(daemon.0.join("daemon.pid").exists());
+    let (mut codex, model) = start(CONFIG, "go");
 
     codex.pretend_absence();
     model.reply(touch("away.txt"));
@@ -57,7 +54,11 @@ fn presence_inside_the_network_namespace() {
     codex.press_enter_until("returned.txt");
 
     model.reply(touch("desk.txt"));
-    assert_eq!(codex.next("attention.requested")["data"]["respond_via"], json!(["oob"]));
+    let question = codex.next("attention.requested");
+    assert_eq!(question["data"]["respond_via"], json!(["oob"]));
+    assert!(question["data"]["terminal_reason"].as_str().unwrap().contains("only one place"), "{question}");
+    codex.press("\x1b[B");
+    assert_eq!(codex.next(PRESENCE)["subject"], question["id"]);
     codex.close_terminal();
     assert_eq!(codex.next("session.ended")["data"]["reason"], "killed");
     let asked = "tool.requested attention.requested";
@@ -92,7 +93,8 @@ fn notifications_inside_the_network_namespace() {
     let question = json!({"id": "db", "header": "Storage", "question": "Which database?", "options": options});
     model.reply(call("request_user_input", "ask", &json!({ "questions": [question] })));
     let prompt = "Which database?\n• SQLite — One file\n• None — Later";
-    let expected = json!({"kind": "input", "prompt": prompt, "respond_via": ["oob"]});
+    let expected =
+        json!({"kind": "input", "prompt": prompt, "respond_via": ["oob"], "terminal_reason": ONLY_IN_TERMINAL});
     assert_eq!(codex.next("attention.requested")["data"], expected);
     expect_message(["is waiting in the terminal", "Which database?"]);
     codex.wait_for_screen("Later");
@@ -126,6 +128,11 @@ fn exec_inside_the_network_namespace() {
 
 /// Starts Codex with these `arguments` and this `config`.
 fn start(config: &str, arguments: &str) -> (TerminalAgent, ScriptedModel) {
+    start_with(config, arguments, |_| {})
+}
+
+/// Like [`start`], but calls `configure` before the hooks are trusted.
+pub(super) fn start_with(config: &str, arguments: &str, configure: fn(&Home)) -> (TerminalAgent, ScriptedModel) {
     // A request without tools asks for the session's title.
     let model = ScriptedModel::start(|request| {
         let title = json!([{"type": "output_text", "text": r#"{"title":"Test"}"#}]);
@@ -138,6 +145,7 @@ fn start(config: &str, arguments: &str) -> (TerminalAgent, ScriptedModel) {
         let packages = home.0.join(".codex/packages/app-server-daemon");
         fs::create_dir_all(&packages).unwrap();
         symlink(Path::new(&program).ancestors().nth(2).unwrap(), packages.join("current")).unwrap();
+        configure(home);
         let mut config = config.replace("ADDRESS", &model.address.to_string());
         config += &format!("[projects.{}]\ntrust_level = \"trusted\"\n", json!(home.0.join("project")));
         fs::write(home.0.join(".codex/config.toml"), &config).unwrap();
@@ -147,13 +155,21 @@ fn start(config: &str, arguments: &str) -> (TerminalAgent, ScriptedModel) {
 }
 
 fn output(item: &Value) -> ModelReply {
-    let done = json!({"type": "response.output_item.done", "item": item});
-    let completed = json!({"type": "response.completed", "response": {"id": "r1"}});
-    ModelReply::stream(format!("data: {done}\n\ndata: {completed}\n\n"))
+    outputs(std::slice::from_ref(item))
 }
 
-fn call(tool: &str, id: &str, arguments: &Value) -> ModelReply {
-    output(&json!({"type": "function_call", "call_id": id, "name": tool, "arguments": arguments.to_string()}))
+pub(super) fn outputs(items: &[Value]) -> ModelReply {
+    let done = items.iter().map(|item| json!({"type": "response.output_item.done", "item": item}));
+    let events = done.chain([json!({"type": "response.completed", "response": {"id": "r1"}})]);
+    ModelReply::stream(events.map(|event| format!("data: {event}\n\n")).collect())
+}
+
+pub(super) fn function_call(tool: &str, id: &str, arguments: &Value) -> Value {
+    json!({"type": "function_call", "call_id": id, "name": tool, "arguments": arguments.to_string()})
+}
+
+pub(super) fn call(tool: &str, id: &str, arguments: &Value) -> ModelReply {
+    output(&function_call(tool, id, arguments))
 }
 
 /// Returns a reply that needs permission to create `file`.
@@ -165,18 +181,4 @@ fn touch(file: &str) -> ModelReply {
 
 fn usage_limit() -> ModelReply {
     ModelReply { status: "429 Too Many Requests", body: json!({"error": {"type": "usage_limit_reached"}}).to_string() }
-}
-
-/// The directory of the daemon that a test's Codex has started. Dropping it kills the daemon and its updater.
-struct CodexDaemon(PathBuf);
-
-impl Drop for CodexDaemon {
-    fn drop(&mut self) {
-        for file in ["daemon-updater.pid", "daemon.pid"] {
-            let record = fs::read(self.0.join(file)).unwrap_or_default();
-            if let Some(pid) = serde_json::from_slice::<Value>(&record).unwrap_or_default()["pid"].as_u64() {
-                let _ = Command::new("kill").args(["-KILL", &pid.to_string()]).status();
-            }
-        }
-    }
 }

@@ -43,7 +43,7 @@ fn the_gemini_cli_fixtures_pass_except_where_the_recording_contradicts_them() {
         // The agent is blocked, not working.
         "Notification": {
             "type": "attention.requested",
-            "data": {"kind": "permission", "prompt": prompt, "respond_via": ["oob"]},
+            "data": {"kind": "permission", "prompt": prompt, "respond_via": ["oob"], "terminal_reason": ONLY_IN_TERMINAL},
         },
     });
     check_fixtures("gemini-cli", 13, &corrections);
@@ -94,7 +94,7 @@ fn payloads_recorded_from_gemini_cli_are_linked_without_ids() {
     }
     let question = json!({
         "kind": "permission", "prompt": "Confirm Shell Command — touch b.txt", "respond_via": ["oob"],
-        "command_range": [24, 35],
+        "command_range": [24, 35], "terminal_reason": ONLY_IN_TERMINAL,
     });
     assert_eq!((&events[9]["subject"], &events[9]["data"]), (&"run_shell_command".into(), &question));
 }

@@ -33,7 +33,7 @@ fn a_question_goes_to_the_terminal_if_only_readers_watch() {
     assert_eq!(question["data"]["needs_hold"], true);
     reader.send(hold(&question).build().into()).unwrap();
     assert!(reader.read().unwrap().to_text().unwrap().contains("unauthorized"));
-    waiting.expect_no_decision("no watch page or notifier is there");
+    waiting.expect_no_decision("no watch page or notifier was there");
     assert_eq!(setup.types(), ["attention.requested", "attention.timeout"]);
     assert_eq!(setup.events()[1]["data"]["respond_via"], json!(["oob"]));
     setup.assert_schemas();
@@ -52,7 +52,7 @@ fn a_held_question_outlasts_an_unheld_one_and_a_grant_for_holds_cannot_answer() 
         notifier.send(command.build().into()).unwrap();
     }
     assert!(notifier.read().unwrap().to_text().unwrap().contains("unauthorized"));
-    setup.start(&permission("not held"), UNATTENDED).expect_no_decision("no watch page or notifier is there");
+    setup.start(&permission("not held"), UNATTENDED).expect_no_decision("no watch page or notifier was there");
     setup.answer(&question, &json!({"option": "deny"}));
     assert_eq!(held.output()["decision"]["behavior"], "deny");
     crate::schemas::assert_valid(&[hold(&question).build()]);

@@ -36,7 +36,10 @@ fn a_background_agent_of_claude_code_waits_in_the_terminal_until_it_completes() 
         setup.run(&hook("Notification", json!({"notification_type": kind, "message": "Which branch?"})), &[]);
     }
     assert_eq!(setup.types(), ["attention.requested", "progress.status", "attention.resolved", "progress.status"]);
-    assert_eq!(setup.events()[0]["data"], json!({"kind": "input", "prompt": "Which branch?", "respond_via": ["oob"]}));
+    assert_eq!(
+        setup.events()[0]["data"],
+        json!({"kind": "input", "prompt": "Which branch?", "respond_via": ["oob"], "terminal_reason": ONLY_IN_TERMINAL})
+    );
     setup.assert_schemas();
 }
 

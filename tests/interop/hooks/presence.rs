@@ -1,10 +1,13 @@
 //! `--wait-while-away`: a question waits only while the agent's terminal has no input.
 
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixListener;
 use std::thread;
 use std::time::Duration;
 
 use super::simulated::{AgentInput, SimulatedAgent};
 use super::*;
+use crate::agents::PRESENCE;
 
 /// Leaves only the user's return to end a wait.
 const AWAY: &str = "--wait-while-away --wait-unattended=1h";
@@ -14,8 +17,8 @@ const AWAY: &str = "--wait-while-away --wait-unattended=1h";
 fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
     // The second variant reads the processes from `ps`, as on macOS.
     for variables in ["", "TEST_AEP_FALLBACKS=1"] {
-        let setup = Setup::new("claude-code");
-        let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, variables);
+        let setup = Setup::new("qwen-code");
+        let mut agent = SimulatedAgent::start(&setup, "qwen", &AgentInput::Terminal, variables);
         agent.set_idle(5);
         agent.start_hook(&permission("desk"), AWAY).expect_no_decision("the user is at the terminal");
         agent.set_idle(31);
@@ -27,13 +30,74 @@ fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
         waiting.expect_no_decision("the user has returned");
         let events = setup.events();
         let channels: Vec<&Value> = events.iter().map(|event| &event["data"]["respond_via"][0]).collect();
-        assert_eq!(channels, ["oob", "oob", "control", "oob"]);
-        assert_eq!(events[3]["type"], "attention.timeout");
+        assert_eq!(json!(channels), json!(["oob", "oob", "control", null, "oob"]));
+        assert_eq!(setup.types()[3..], [PRESENCE, "attention.timeout"]);
+        assert_eq!(events[4]["data"]["terminal_reason"], "The user has returned to the terminal.");
         // A command that reaches a closing connection gets no response.
         wait_until("the hook's connection has closed", || setup.relay.count("connections") == 0);
         assert_ne!(setup.respond(&events[2], &json!({"option": "allow"}))["type"], "control.accepted");
         setup.assert_schemas();
     }
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn a_question_of_claude_code_waits_from_the_start_until_the_next_key() {
+    let setup = Setup::new("claude-code");
+    let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
+    agent.press_key();
+    let waiting = agent.start_hook(&permission("page"), AWAY);
+    wait_until("the question is published", || setup.events().len() == 1);
+    setup.answer(&setup.events()[0], &json!({"option": "allow"}));
+    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+
+    // Linux records one key in 8 seconds. At least one round lies within such a period.
+    for round in 1..=2 {
+        agent.press_key();
+        let waiting = agent.start_hook(&permission("desk"), AWAY);
+        let questions = || setup.types().iter().filter(|kind| *kind == "attention.requested").count();
+        wait_until("the question is published", || questions() == round + 1);
+        agent.press_key();
+        waiting.expect_no_decision("the user has returned");
+    }
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn with_interactive_only_a_scripted_run_does_not_wait_but_a_terminal_does() {
+    let setup = Setup::new("codex");
+    let flags = format!("{AWAY} --interactive-only");
+    let mut scripted = SimulatedAgent::start(&setup, "codex", &AgentInput::TerminalWith("exec"), "");
+    scripted.set_idle(600);
+    scripted.start_hook(&permission("ls"), &flags).expect_no_decision("a scripted run does not wait");
+    let mut interactive = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    interactive.set_idle(600);
+    let waiting = interactive.start_hook(&permission("ls"), &flags);
+    wait_until("the question is published", || setup.events().len() == 2);
+    setup.answer(&setup.events()[1], &json!({"option": "allow"}));
+    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() {
+    let setup = Setup::new("codex");
+    let terminal = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    terminal.set_idle(600);
+    let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
+    let directory = scratch_directory("codex");
+    fs::create_dir(directory.join("app-server-control")).unwrap();
+    let _silent = UnixListener::bind(directory.join("app-server-control/app-server-control.sock")).unwrap();
+    symlink(&directory, setup.home.0.join(".codex")).unwrap();
+    let mut call = permission("ls");
+    call["hook_event_name"] = "PreToolUse".into();
+    daemon.run(&call);
+    let waiting = daemon.start_hook(&permission("ls"), &format!("{AWAY} --timeout=6s"));
+    wait_until("the question is published", || setup.events().len() == 2);
+    assert_eq!(setup.events()[1]["data"]["respond_via"], json!(["control"]));
+    setup.answer(&setup.events()[1], &json!({"option": "allow"}));
+    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+    fs::remove_dir_all(directory).unwrap();
 }
 
 #[test]
@@ -96,7 +160,8 @@ fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
     agent.set_idle(0);
     waiting.expect_no_decision("the user has returned");
     setup.relay.signal("CONT");
-    wait_until("the end of the question is sent", || setup.types() == ["attention.requested", "attention.timeout"]);
+    let expected = ["attention.requested", PRESENCE, "attention.timeout"];
+    wait_until("the end of the question is sent", || setup.types() == expected);
 }
 
 #[test]
@@ -129,7 +194,7 @@ fn install_gives_the_hook_as_much_time_as_its_agent_allows() {
         assert!(install.output().unwrap().status.success());
         let settings: Value = serde_json::from_slice(&fs::read(home.0.join(file)).unwrap()).unwrap();
         let handler = &settings["hooks"]["PermissionRequest"][0]["hooks"][0];
-        assert!(handler["command"].as_str().unwrap().ends_with(" --wait-while-away"), "{handler}");
+        assert!(handler["command"].as_str().unwrap().contains(" --wait-while-away"), "{handler}");
         assert_eq!(handler["timeout"], timeout);
     }
     for flags in [&["--away-after=1m"][..], &["--wait-while-away", "--away-after=9s"]] {

@@ -43,7 +43,7 @@ impl SimulatedAgent {
             AgentInput::Terminal => "",
             AgentInput::TerminalWith(arguments) => arguments,
             AgentInput::Elsewhere => "< /dev/null",
-            AgentInput::Clients => "app-server --listen < /dev/null",
+            AgentInput::Clients => "app-server --listen unix:// < /dev/null",
         };
         let line = format!("tty > terminal; exec ./{program} script {arguments}");
         let mut script = setup.home.command("script");
@@ -66,6 +66,19 @@ impl SimulatedAgent {
     /// Runs a hook that must print nothing.
     pub(super) fn run(&mut self, input: &Value) {
         assert_eq!(self.start_hook(input, "").finish(), "");
+    }
+
+    /// Types a line, and waits until the agent has read it.
+    pub(super) fn press_key(&mut self) {
+        let done = self.directory.join(format!("key{}", fs::read_dir(&self.directory).unwrap().count()));
+        writeln!(self.terminal.stdin.as_mut().unwrap()).unwrap();
+        writeln!(self.commands, "read -r line < \"$(cat terminal)\"; touch '{}'", done.display()).unwrap();
+        wait_until("the agent has read the key", || done.exists());
+    }
+
+    /// Starts a command that runs until the terminal is closed.
+    pub(super) fn start_command(&mut self) {
+        writeln!(self.commands, "while kill -0 $PPID; do sleep 1; done").unwrap();
     }
 
     pub(super) fn set_idle(&self, seconds: u32) {

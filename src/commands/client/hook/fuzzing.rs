@@ -106,6 +106,8 @@ fn command(agent: CodingAgent) -> HookCommand {
         settings: None,
         capture: None,
         wait: Duration::ZERO,
+        shared_wait: Duration::ZERO,
+        is_interactive_only: false,
         unattended_wait: None,
         away_after: None,
         timeout: Duration::ZERO,

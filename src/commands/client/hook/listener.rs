@@ -17,8 +17,9 @@ use std::time::{Duration, Instant};
 use super::content::ContentPolicy;
 use super::delivery::BacklogDelivery;
 use super::mapping::{DraftEvent, json, text_of};
-use super::session::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::{HookResult, answer, poll_interval, watchdog};
+use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
+use super::waiting::poll_interval;
+use super::{HookResult, answer, watchdog};
 use crate::commands::client::error::{LinkError, RelayRefusal, is_timeout};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
@@ -75,11 +76,13 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         // the user is away, because the terminal's prompt would not help.
         let is_over = is_final || (is_down && command.away_after.is_none());
         let mut session = files.lock(false)?;
-        // A hook whose question has not been published does not wait for the relay to return.
-        let failed = session.questions().iter().filter(|open| {
-            open.stage == QuestionStage::Queued
-                || (open.awaits_answer() && (is_over || listener.end_of(open).is_some()))
-        });
+        // A hook whose question has not been published does not wait for the relay to return. A shared question does,
+        // because the agent asks in the meantime.
+        let is_lost = |open: &OpenQuestion| {
+            if open.is_shared { is_final } else { is_over || open.stage == QuestionStage::Queued }
+        };
+        let waiting = session.questions().iter().filter(|open| open.awaits_answer());
+        let failed = waiting.filter(|open| is_lost(open) || listener.end_of(open).is_some());
         for id in failed.map(|open| open.id.clone()).collect::<Vec<_>>() {
             session.close_question(&id, &QuestionEnd::Unreachable(&error.to_string()));
         }
@@ -116,6 +119,8 @@ fn is_idle(session: &LockedSession<'_>) -> bool {
 struct ServedQuestion {
     event: String,
     payload: String,
+    /// How long it waits unless a client holds it.
+    unattended_wait: Option<Duration>,
     /// When the question ends unless a client holds it.
     hold_deadline: Option<Instant>,
     /// Whether its hook had given up when the relay confirmed it.
@@ -198,13 +203,17 @@ impl AnswerListener<'_> {
         let sent = self.delivery().send(&sender, &earlier, timeout).and_then(|_| Ok(self.send(socket, &events)?));
         if let Err(error) = sent {
             let mut session = files.lock(false)?;
-            published.iter().for_each(|id| session.close_question(id, &QuestionEnd::Unreachable(&error.to_string())));
+            for id in &published {
+                if session.question(id).is_some_and(|open| !open.is_shared) {
+                    session.close_question(id, &QuestionEnd::Unreachable(&error.to_string()));
+                }
+            }
             session.save()?;
             return Err(error);
         }
         self.lost = None;
         for (id, question) in self.questions.iter_mut().filter(|(id, _)| published.contains(id)) {
-            question.hold_deadline = self.command.unattended_wait.map(|wait| Instant::now() + wait);
+            question.hold_deadline = question.unattended_wait.map(|wait| Instant::now() + wait);
             question.is_late = !files.is_waiting(id);
         }
         let _sent_again_later = files.backlog().remove(&new);
@@ -249,17 +258,17 @@ impl AnswerListener<'_> {
             if let Some(end) = end {
                 session.close_question(&id, &end);
             } else if is_queued && accepts_answers {
-                let needs_hold = self.command.unattended_wait.is_some();
-                if let Some((event, payload)) = session.publish_question(&id, QuestionStage::Published, needs_hold) {
-                    self.questions
-                        .insert(id.clone(), ServedQuestion { event, payload, hold_deadline: None, is_late: false });
+                let is_shared = session.question(&id).is_some_and(|open| open.is_shared);
+                let unattended_wait = self.command.unattended_wait.filter(|_| !is_shared);
+                let channel = AnswerChannel::Relay { needs_hold: unattended_wait.is_some() };
+                if let Some((event, payload)) = session.publish_question(&id, channel) {
+                    let served =
+                        ServedQuestion { event, payload, unattended_wait, hold_deadline: None, is_late: false };
+                    self.questions.insert(id.clone(), served);
                 }
                 published.push(id);
             } else if is_queued {
-                session.publish_question(&id, QuestionStage::InTerminal, false);
-                if let Some(open) = session.question_mut(&id) {
-                    WATCH_ONLY.clone_into(&mut open.reason);
-                }
+                session.publish_question(&id, AnswerChannel::Terminal(WATCH_ONLY));
             }
         }
         published

@@ -24,6 +24,8 @@ pub(super) struct HookInput<'a> {
     has_prefix: bool,
     /// The digest of a tool's command, or else of its arguments. It links the hooks of a call that carry no call id.
     pub(super) call_digest: Option<String>,
+    /// The working directory.
+    pub(super) directory: Option<String>,
     pub(super) root: Value<'a>,
 }
 
@@ -39,7 +41,8 @@ impl<'a> HookInput<'a> {
         let arguments = root.present("tool_input").or_else(|| root.present("details"));
         let arguments = arguments.filter(|_| !name.starts_with("Post") || root.present("tool_use_id").is_none());
         let call_digest = arguments.map(|arguments| digest(arguments.present("command").unwrap_or(arguments)));
-        Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), call_digest, root })
+        let directory = prose_of(root, "cwd");
+        Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), call_digest, directory, root })
     }
 
     /// Returns a member that holds free text.
@@ -63,6 +66,11 @@ impl<'a> HookInput<'a> {
     /// Returns whether the hook is about a tool with which Claude Code asks its user for more than a permission.
     pub(super) fn is_interactive_tool(&self) -> bool {
         self.agent == CodingAgent::ClaudeCode && matches!(self.tool().as_str(), "AskUserQuestion" | "ExitPlanMode")
+    }
+
+    /// Returns whether the hook asks to apply a patch of Codex. Its `cwd` is then the session's, and not the patch's.
+    pub(super) fn is_codex_patch(&self) -> bool {
+        self.agent == CodingAgent::Codex && self.name == "PermissionRequest" && self.tool() == "apply_patch"
     }
 
     /// Returns the agent's id for the current turn, if the hook has one.

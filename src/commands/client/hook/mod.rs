@@ -5,7 +5,8 @@
 //! Events wait in `backlog.rs` until `delivery.rs` has sent them. A relay routes a session's commands to one connection
 //! only, so one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
 //! agent's settings, after `probe.rs` has tried the token. `agents.rs` holds what differs between agents.
-//! `presence.rs` decides whether the user is away, and `monitor.rs` ends the sessions of agents that were killed.
+//! `routing.rs` decides where a question is asked, from the input that `presence.rs` sees. `shared_question.rs` lets
+//! Codex ask in both places. `monitor.rs` ends the sessions of agents that were killed.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
@@ -14,6 +15,7 @@
 pub(super) mod agents;
 mod answer;
 mod backlog;
+mod codex_daemon;
 mod content;
 mod delivery;
 mod files;
@@ -29,17 +31,19 @@ mod probe;
 mod process;
 mod question;
 mod redaction;
+mod routing;
 mod session;
 mod settings;
 pub(super) mod settings_file;
+mod shared_question;
 mod terminal_question;
 mod transcript;
+mod waiting;
 mod watchdog;
 
 use std::error::Error;
 use std::io::{self, Read, Write};
-use std::time::{Duration, Instant};
-use std::{env, panic, thread};
+use std::{env, panic};
 
 use super::error::{LinkError, RelayRefusal};
 use super::link::RelayLink;
@@ -53,9 +57,9 @@ use backlog::{EventBacklog, session_of};
 use content::ContentPolicy;
 use delivery::BacklogDelivery;
 use mapping::HookInput;
-use presence::UserAbsence;
-use question::AgentQuestion;
-use session::{OpenQuestion, QuestionEnd, QuestionStage, SavedEvents, SessionFiles};
+use routing::QuestionRoute;
+use session::{QuestionEnd, SavedEvents, SessionFiles};
+use waiting::{in_terminal, wait_for_answer};
 use watchdog::{HookWatchdog, give_up};
 
 /// A larger input is not published.
@@ -75,6 +79,7 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
         HookAction::Uninstall => install::uninstall(command)?,
         HookAction::Listen(session) => listener::run(command, config, session)?,
         HookAction::Monitor(session) => monitor::run(command, config, session)?,
+        HookAction::ShareQuestion => shared_question::run(command, config)?,
         HookAction::SendBacklog => {
             let link = RelayLink::configured(&command.url, config);
             let (backlog, policy) = (EventBacklog::new(command)?, ContentPolicy::new(command, config));
@@ -97,17 +102,20 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let watchdog = HookWatchdog::start(command.timeout, slow.clone())?;
     let json = read_input()?;
     let root = scan(json.as_bytes()).map_err(|error| format!("the input is not valid JSON: {error}"))?.root;
-    let input = HookInput::new(command, root)?;
+    let mut input = HookInput::new(command, root)?;
+    let files = SessionFiles::new(command, &input.session)?;
+    if input.is_codex_patch() {
+        input.directory = files.lock(false)?.directory_of_call(&input).or(input.directory.take());
+    }
     let policy = ContentPolicy::new(command, config);
     // Digests and redaction can take a while, so they are done before other hooks are locked out.
     let needs_person = !transcript::is_reviewed_automatically(&input);
     let question = needs_person.then(|| terminal_question::question_of(&input, &policy)).flatten();
     // A tool that asks a question is a tool call too.
     let event = if question.is_none() || input.name == "PreToolUse" { mapping::event(&input, &policy) } else { None };
-    let question = question.map(|question| (may_wait(command, &input, &question), question));
+    let question = question.map(|mut question| (routing::route(command, &input, &mut question, &files), question));
     let processes = monitor::processes_of(&input);
     let link = RelayLink::configured(&command.url, config);
-    let files = SessionFiles::new(command, &input.session)?;
     if input.name == "SessionStart" {
         files.remove_old_sessions();
     }
@@ -129,36 +137,41 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
             notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
         }
     }
+    let is_question = question.is_some();
     let (mut waiting, mut outcome) = (None, Ok(()));
-    match &question {
-        Some((Err(reason), question)) => {
-            session.ask_in_terminal(&input, question);
+    match question {
+        Some((QuestionRoute::Terminal(reason), question)) => {
+            session.ask_in_terminal(&input, &question, reason);
             if matches!(input.name.as_str(), "PermissionRequest" | "Elicitation") {
                 outcome = Err(in_terminal(reason));
             }
         }
-        Some((Ok(absence), question)) => {
-            let id = session.queue(&input, question, command.wait);
-            waiting = Some((files.mark_waiting(&id)?, id, absence.clone()));
+        Some((QuestionRoute::Relay(absence), question)) => {
+            let id = session.queue(&input, &question, command.wait);
+            waiting = Some((files.mark_waiting(&id)?, id, absence));
             listener::start(&files, &input.session)?;
         }
-        None => {}
+        Some((QuestionRoute::Shared, _)) | None => {}
     }
     let mut saved = session.save()?;
     drop(session);
     watchdog.hand_over_backlog_on_timeout();
     let send_events = |saved: &SavedEvents| send(command, &link, &files, saved, &policy);
-    let Some((_mark, id, absence)) = waiting else {
+    let Some((_mark, id, mut absence)) = waiting else {
         let sent = send_events(&saved);
         // No later hook comes while the agent waits at its prompt.
-        if sent.is_err() && question.is_some() {
+        if sent.is_err() && is_question {
             watchdog::send_backlog_in_background();
         }
         return sent.and(outcome);
     };
 
     let mut was_published = false;
-    let answer = wait_for_answer(&files, &id, absence, &mut saved, || {
+    let end_on_return = |is_published| {
+        let has_returned = is_published && absence.as_mut().is_some_and(|absence| absence.is_over());
+        has_returned.then_some(QuestionEnd::UserReturned)
+    };
+    let answer = wait_for_answer(&files, &id, end_on_return, &mut saved, || {
         was_published = true;
         let reason = "no answer arrived in time, so the agent asks in its terminal";
         watchdog.allow(command.wait + command.timeout, reason.to_owned());
@@ -181,19 +194,6 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let watchdog = HookWatchdog::start(command.timeout, slow)?;
     watchdog.hand_over_backlog_on_timeout();
     send_events(&saved)
-}
-
-/// Decides whether a question waits for an answer through the relay. With `--wait-while-away`, returns the absence
-/// that ends the wait. The error is the reason why the agent asks in its terminal at once.
-fn may_wait(
-    command: &HookCommand,
-    input: &HookInput<'_>,
-    question: &AgentQuestion,
-) -> Result<Option<UserAbsence>, &'static str> {
-    if let Some(reason) = question.terminal_only.or(command.wait.is_zero().then_some("--wait is 0")) {
-        return Err(reason);
-    }
-    command.away_after.map(|away_after| UserAbsence::begin(input, away_after)).transpose()
 }
 
 fn read_input() -> HookResult<String> {
@@ -240,53 +240,4 @@ fn send(
         watchdog::send_backlog_in_background();
     }
     Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.name()))?)
-}
-
-/// Waits until the listener closes a question, and returns the answer as JSON. If the `absence` ends first, closes
-/// the question and puts that event in `saved`. The listener cannot do that, because it may be waiting for the relay.
-fn wait_for_answer(
-    files: &SessionFiles,
-    id: &str,
-    mut absence: Option<UserAbsence>,
-    saved: &mut SavedEvents,
-    on_published: impl FnOnce(),
-) -> HookResult<String> {
-    let (mut on_published, started) = (Some(on_published), Instant::now());
-    loop {
-        thread::sleep(poll_interval(started));
-        let has_returned = on_published.is_none() && absence.as_mut().is_some_and(UserAbsence::is_over);
-        let mut session = files.lock(false)?;
-        if has_returned {
-            session.close_question(id, &QuestionEnd::UserReturned);
-            *saved = session.save()?;
-        }
-        match session.question(id) {
-            Some(OpenQuestion { answer: Some(answer), .. }) => return Ok(answer.clone()),
-            Some(OpenQuestion { stage: QuestionStage::Closed | QuestionStage::InTerminal, reason, .. }) => {
-                return Err(in_terminal(reason));
-            }
-            None => return Err(in_terminal("the question was closed")),
-            Some(_) if files.lock_listener()?.is_some() => {
-                return Err(in_terminal("the process that receives answers has stopped"));
-            }
-            Some(OpenQuestion { stage: QuestionStage::Published, .. }) => {
-                if let Some(notify) = on_published.take() {
-                    drop(session);
-                    drop(files.lock_confirmation(id)?);
-                    notify();
-                }
-            }
-            Some(_) => {}
-        }
-    }
-}
-
-/// Returns how often a process that has been waiting since `started` reads the session's file. A wait can last for
-/// hours, so the interval grows after the first minute.
-fn poll_interval(started: Instant) -> Duration {
-    Duration::from_millis(if started.elapsed() < Duration::from_secs(60) { 20 } else { 100 })
-}
-
-fn in_terminal(reason: &str) -> Box<dyn Error> {
-    format!("no decision, so the agent asks in its terminal: {reason}").into()
 }

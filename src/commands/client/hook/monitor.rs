@@ -3,6 +3,8 @@
 //! A closed terminal kills an agent without a `SessionEnd`, and a failed turn of Codex has no `Stop`. So each session
 //! has a monitor from its first prompt to its end. A reboot kills monitors too, so a new monitor first ends the
 //! sessions that have lost both their agent and their monitor.
+//!
+//! While a question is open, the monitor also reports the user's input in the terminal.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -12,15 +14,25 @@ use std::{io, thread};
 use super::content::ContentPolicy;
 use super::delivery::BacklogDelivery;
 use super::mapping::HookInput;
+use super::presence::AgentTerminals;
 use super::process::{AgentProcess, KnownClient, SessionProcesses};
 use super::session::{LockedSession, SessionFiles};
 use super::{HookResult, watchdog};
 use crate::commands::client::link::RelayLink;
-use crate::ops::config::{Config, HookCommand};
+use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::ops::platform::is_linux;
 
-/// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes.
+/// Without `--wait-while-away`, the time without input after which the user has left the desk.
+const AWAY_AFTER: Duration = Duration::from_secs(30);
+
+/// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes. For a
+/// question of Gemini CLI, returns them with the agent's children, which [`report_presence`] needs.
 pub(super) fn processes_of(input: &HookInput<'_>) -> Option<SessionProcesses> {
+    if input.agent == CodingAgent::GeminiCli && input.name == "Notification" {
+        let mut processes = AgentProcess::find(input)?.into_session_processes();
+        processes.note_children();
+        return Some(processes);
+    }
     if !matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") || !input.subagent().is_empty() {
         return None;
     }
@@ -48,10 +60,12 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             send();
         }
         let (mut was_gone, mut client) = (false, KnownClient::default());
+        let mut terminals = None;
         loop {
             thread::sleep(interval);
             let mut session = files.lock(false)?;
             session.end_failed_runs(policy.events());
+            report_presence(&mut session, &mut terminals, command);
             // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
             let is_gone = is_gone(&session, &mut client);
             if is_gone && was_gone {
@@ -67,6 +81,23 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             }
         }
     })
+}
+
+/// Reports whether the user has reacted to the open questions. `terminals` is kept while there are any.
+fn report_presence(session: &mut LockedSession<'_>, terminals: &mut Option<AgentTerminals>, command: &HookCommand) {
+    let Some(processes) = session.processes().filter(|_| session.watches_presence()) else {
+        *terminals = None;
+        return;
+    };
+    let Some(last_input) = terminals.get_or_insert_with(|| AgentTerminals::of_session(processes)).last_input() else {
+        return;
+    };
+    // Gemini CLI asks its terminal for the background colour every minute, and the reply looks like a key. So input
+    // counts only if a command starts after it. After any other answer, the next hook closes the question.
+    let has_started_command = || last_input.elapsed().unwrap_or_default() < AWAY_AFTER && processes.has_new_child();
+    if command.agent != CodingAgent::GeminiCli || has_started_command() {
+        session.report_presence(last_input, command.away_after.unwrap_or(AWAY_AFTER));
+    }
 }
 
 /// Saves a session if it has new events, and returns whether it has. A monitor can outlive an upgrade, and saving

@@ -1,50 +1,69 @@
-//! `--wait-while-away`: decides from a terminal's last input whether the user is at the desk.
+//! Decides from a terminal's last input whether the user is at the desk.
 //!
 //! The kernel sets a terminal's access time when a program reads input from it, as `w` shows. Linux does that at most
-//! once in 8 seconds, which is why `--away-after` has a minimum.
+//! once in each period of 8 seconds, which is why `--away-after` has a minimum.
 
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::mapping::HookInput;
-use super::process::{AgentProcess, codex_terminals};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 
-/// How often a wait searches for new terminals of Codex's daemon.
+use super::process::{SessionProcesses, codex_terminals};
+use crate::ops::platform::is_linux;
+
+/// How often the terminals of Codex's daemon are searched again.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// Linux records only the first input in each such period of the clock.
+const PERIOD_SECONDS: u64 = 8;
 
-/// The absence of the user, during which a question may wait for an answer through the relay.
-#[derive(Clone)]
-pub(super) struct UserAbsence {
-    /// Empty if the agent has no prompt to which the user could return.
-    terminals: Vec<PathBuf>,
-    away_after: Duration,
-    /// When `terminals` was filled, if the user can also return in a new terminal.
+/// The terminals in which an agent's user types.
+pub(super) struct AgentTerminals {
+    devices: Vec<PathBuf>,
+    /// When `devices` was filled, if the user can also return in a new terminal.
     searched: Option<Instant>,
 }
 
-impl UserAbsence {
-    /// Starts to observe the agent's terminals. The error is the reason why the agent must ask at once.
-    pub(super) fn begin(input: &HookInput<'_>, away_after: Duration) -> Result<Self, &'static str> {
-        const UNKNOWN: &str = "the agent has no terminal that would show whether the user is away";
-        let agent = AgentProcess::find(input).ok_or(UNKNOWN)?;
-        if agent.has_no_prompt(input) {
-            return Ok(Self { terminals: Vec::new(), away_after, searched: None });
-        }
-        let mut terminals = agent.terminals();
-        terminals.retain(|terminal| terminal.exists());
-        if terminals.is_empty() {
-            return Err(UNKNOWN);
-        }
-        let mut absence = Self { terminals, away_after, searched: agent.has_clients().then(Instant::now) };
-        if absence.is_over() { Err("the user is at the terminal") } else { Ok(absence) }
+impl AgentTerminals {
+    pub(super) fn new(devices: Vec<PathBuf>, has_clients: bool) -> Self {
+        Self { devices, searched: has_clients.then(Instant::now) }
     }
 
-    /// Returns whether one of the terminals has had recent input.
-    pub(super) fn is_over(&mut self) -> bool {
+    pub(super) fn of_session(processes: &SessionProcesses) -> Self {
+        Self::new(processes.terminals(), processes.has_clients())
+    }
+
+    /// Returns the time of the latest input, or `None` if there is no terminal.
+    pub(super) fn last_input(&mut self) -> Option<SystemTime> {
         if self.searched.is_some_and(|searched| searched.elapsed() > SEARCH_INTERVAL) {
-            (self.terminals, self.searched) = (codex_terminals(), Some(Instant::now()));
+            *self = Self::new(codex_terminals(), true);
         }
-        let mut inputs = self.terminals.iter().filter_map(|terminal| terminal.metadata().ok()?.accessed().ok());
-        inputs.any(|input| input.elapsed().unwrap_or_default() < self.away_after)
+        self.devices.iter().filter_map(|device| access_time(device)).max()
+    }
+
+    /// Returns a time that [`Self::last_input`] exceeds as soon as there is more input.
+    pub(super) fn mark(&mut self) -> Option<SystemTime> {
+        if is_linux() {
+            self.devices.iter().for_each(|device| move_before_current_period(device));
+        }
+        self.last_input()
+    }
+}
+
+fn access_time(device: &Path) -> Option<SystemTime> {
+    device.metadata().ok()?.accessed().ok()
+}
+
+/// Moves a terminal's access time out of the current period. Otherwise Linux would not record a key that answers a
+/// question soon after the key that sent the prompt.
+fn move_before_current_period(device: &Path) {
+    let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let period_start = seconds(SystemTime::now()) / PERIOD_SECONDS * PERIOD_SECONDS;
+    if access_time(device).is_some_and(|time| seconds(time) >= period_start) {
+        let times = Timestamps {
+            last_access: Timespec { tv_sec: period_start.cast_signed() - 1, tv_nsec: 0 },
+            last_modification: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+        };
+        // Only the terminal's owner may do this. Without it, that key is missed and the phone rings.
+        let _unchanged = utimensat(CWD, device, &times, AtFlags::empty());
     }
 }

@@ -11,13 +11,15 @@ use std::{fs, iter};
 use serde::{Deserialize, Serialize};
 
 use super::mapping::HookInput;
-use super::{agents, transcript};
+use super::{agents, transcript, user_directory};
 use crate::ops::config::CodingAgent;
 use crate::ops::platform::read_proc;
 use table::{ProcessEntry, ProcessIdentity};
 
-/// How many of the hook's ancestors may be the agent. A shell and a wrapper can lie between the two.
-const ANCESTORS_MAX: usize = 3;
+/// How many of the hook's ancestors may be the agent. A shell and two wrappers can lie between the two.
+const ANCESTORS_MAX: usize = 4;
+/// The default socket of Codex's daemon, within Codex's home.
+const CODEX_SOCKET: &str = "app-server-control/app-server-control.sock";
 
 /// The process that runs a session.
 pub(super) struct AgentProcess {
@@ -32,6 +34,9 @@ pub(super) struct SessionProcesses {
     agent: ProcessIdentity,
     /// Whether the agent is Codex's daemon and was used from a terminal.
     has_clients: bool,
+    /// The agent's child processes at the last [`SessionProcesses::note_children`].
+    #[serde(default)]
+    children: Vec<u32>,
 }
 
 /// The last known client of Codex's daemon. All processes are searched only after it has exited.
@@ -69,12 +74,46 @@ impl AgentProcess {
         !self.clients.is_empty()
     }
 
+    /// Returns the Unix socket of Codex's daemon, if the agent is that daemon and is used from a terminal.
+    pub(super) fn daemon_socket(&self) -> Option<PathBuf> {
+        let mut arguments = self.process.arguments.iter().filter(|_| self.has_clients());
+        let path = arguments.find_map(|argument| argument.trim_start_matches("--listen=").strip_prefix("unix://"))?;
+        if path.is_empty() {
+            return Some(user_directory("CODEX_HOME", ".codex").ok()?.join(CODEX_SOCKET));
+        }
+        // A relative path starts at the daemon's working directory, which is not the hook's.
+        Some(PathBuf::from(path)).filter(|path| path.is_absolute())
+    }
+
     pub(super) fn into_session_processes(self) -> SessionProcesses {
-        SessionProcesses { has_clients: self.has_clients(), agent: self.process.identity }
+        SessionProcesses { has_clients: self.has_clients(), agent: self.process.identity, children: Vec::new() }
     }
 }
 
 impl SessionProcesses {
+    /// Returns the devices of the terminals in which the agent may ask.
+    pub(super) fn terminals(&self) -> Vec<PathBuf> {
+        if self.has_clients {
+            return codex_terminals();
+        }
+        let agent = table::read(self.agent.pid).filter(|process| process.identity == self.agent);
+        agent.and_then(|process| process.terminal).into_iter().collect()
+    }
+
+    /// Returns whether the agent is Codex's daemon and was used from a terminal.
+    pub(super) const fn has_clients(&self) -> bool {
+        self.has_clients
+    }
+
+    pub(super) fn note_children(&mut self) {
+        self.children = table::children(self.agent.pid);
+    }
+
+    /// Returns whether the agent runs a process that [`Self::note_children`] has not seen.
+    pub(super) fn has_new_child(&self) -> bool {
+        table::children(self.agent.pid).iter().any(|child| !self.children.contains(child))
+    }
+
     pub(super) fn has_agent_exited(&self) -> bool {
         self.agent.has_exited()
     }

@@ -5,6 +5,7 @@
 mod text;
 
 use std::ops::Range;
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,8 @@ const PROMPT_BYTES_MAX: usize = 256 << 10;
 /// A prompt that cannot be shown in full is cut to this.
 const SHORT_PROMPT_BYTES_MAX: usize = PROMPT_BYTES_MAX / 8;
 
+pub(super) const NO_DECISION: &str = "the agent takes this answer only in its terminal";
+
 const OPTIONS: &str = r#"[{"id":"allow","label":"Allow"},{"id":"deny","label":"Deny"}]"#;
 
 pub(super) struct AgentQuestion {
@@ -30,6 +33,8 @@ pub(super) struct AgentQuestion {
     pub(super) event: DraftEvent,
     /// Why the question can be answered only in the agent's terminal, if that is so.
     pub(super) terminal_only: Option<&'static str>,
+    /// Input in the agent's terminal after this time is a reaction to the question.
+    pub(super) last_input: Option<SystemTime>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -124,7 +129,7 @@ impl AgentQuestion {
                     _ => return None,
                 };
                 let prompt = input.text("message").and_then(|message| text.prose(&message)).map(Into::into);
-                Some(Self::new(input, &text, kind, None, prompt, None).in_terminal("a notification takes no answer"))
+                Some(Self::new(input, &text, kind, None, prompt, None).in_terminal(NO_DECISION))
             }
             _ => None,
         }
@@ -165,7 +170,7 @@ impl AgentQuestion {
             data.raw(name, answers.as_bytes());
         }
         let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", text.filter(), json(data)) };
-        Self { event, terminal_only: None }
+        Self { event, terminal_only: None, last_input: None }
     }
 
     fn form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {
@@ -219,9 +224,9 @@ fn permission(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestio
         Some(arguments) => prompt.push_target(&text.value(arguments, Some(TextKind::Argument)), false),
         None => {}
     }
-    if let Some(directory) = input.text("cwd") {
-        prompt.text += &format!("\nWorking directory: {}", text.part(&directory, TextKind::Argument));
-        let branch = origin::git_branch(&directory);
+    if let Some(directory) = &input.directory {
+        prompt.text += &format!("\nWorking directory: {}", text.part(directory, TextKind::Argument));
+        let branch = origin::git_branch(directory);
         prompt.text.extend(branch.map(|branch| format!("\nGit branch: {}", text.part(&branch, TextKind::Argument))));
     }
     if text.is_too_long() || prompt.text.len() > PROMPT_BYTES_MAX {
@@ -248,7 +253,7 @@ fn confirmation(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuest
         }
         prompt
     });
-    AgentQuestion::new(input, &text, "permission", None, prompt, None).in_terminal("a notification takes no answer")
+    AgentQuestion::new(input, &text, "permission", None, prompt, None).in_terminal(NO_DECISION)
 }
 
 /// Returns whether a tool's argument is a command, as text or as a list of words.

@@ -4,9 +4,12 @@
 //! The state is a small JSON file whose size does not grow with the session. A process locks the file, numbers its
 //! events, and adds them to the backlog before it unlocks the file. Other files are only locked, which shows that a
 //! process is alive: the session's listener, its monitor, or a hook that waits for an answer.
-//! `session/questions.rs` opens and closes the questions, and `session/endings.rs` ends runs and sessions.
+//! In `session/`, `questions.rs` opens and closes the questions, `calls.rs` links them to tool calls, `presence.rs`
+//! reports the user's reaction to them, and `endings.rs` ends runs and sessions.
 
+mod calls;
 mod endings;
+mod presence;
 mod questions;
 
 use std::fs::{self, File, TryLockError};
@@ -28,11 +31,11 @@ use crate::commands::client::{compose, notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
+pub(super) use calls::AskedCall;
+use calls::OpenToolCall;
 use endings::MonitoredSession;
-pub(super) use questions::{OpenQuestion, QuestionEnd, QuestionStage};
+pub(super) use questions::{AnswerChannel, OpenQuestion, QuestionEnd, QuestionStage};
 
-/// Unfinished tool calls that are remembered, to link each result to its request. The oldest is forgotten first.
-const CALLS_MAX: usize = 64;
 /// Open runs of subagents that are remembered, in order to end them. The oldest is forgotten first.
 const SUBAGENT_RUNS_MAX: usize = 64;
 /// The files of a session that has been idle for this long are removed.
@@ -182,27 +185,6 @@ impl OpenRun {
     }
 }
 
-/// A tool call that has not ended.
-#[derive(Debug, Serialize, Deserialize)]
-struct OpenToolCall {
-    /// The agent's id for the call. It is empty if the agent has none.
-    id: String,
-    /// The id of its `tool.requested` event.
-    event: String,
-    #[serde(default)]
-    tool: String,
-    /// Its [`HookInput::call_digest`].
-    #[serde(default)]
-    digest: String,
-}
-
-impl OpenToolCall {
-    /// Returns whether a hook without a call id may be about this call.
-    fn is_meant_by(&self, input: &HookInput<'_>) -> bool {
-        input.call_digest.as_ref() == Some(&self.digest) && input.word("tool_name").is_none_or(|tool| tool == self.tool)
-    }
-}
-
 /// The events that a process has numbered.
 pub(super) struct SavedEvents {
     pub(super) events: Vec<String>,
@@ -239,7 +221,7 @@ impl LockedSession<'_> {
     }
 
     fn write_state(&mut self) -> io::Result<()> {
-        self.state.questions.retain(|open| open.stage != QuestionStage::Closed || self.files.is_waiting(&open.id));
+        self.state.questions.retain(|open| open.is_unanswered() || self.files.is_waiting(&open.id));
         let json = simd_json::to_vec(&self.state).map_err(io::Error::other)?;
         if json != self.saved {
             self.file.write_all_at(&json, 0)?;
@@ -317,6 +299,7 @@ impl LockedSession<'_> {
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
         self.state.is_handed_over = false;
+        self.forget_moved_questions(input);
         let is_qwen = input.agent == CodingAgent::QwenCode;
         let is_current_run = self.state.run.as_ref().is_some_and(|run| Some(&run.id) == draft.run.as_ref());
         match draft.kind.as_str() {
@@ -364,9 +347,7 @@ impl LockedSession<'_> {
         }
         let (event, _) = self.emit(&draft);
         if draft.kind == "tool.requested" {
-            self.state.calls.drain(..self.state.calls.len().saturating_sub(CALLS_MAX - 1));
-            let (id, digest) = (call.unwrap_or_default(), input.call_digest.clone().unwrap_or_default());
-            self.state.calls.push(OpenToolCall { id, event, tool: input.tool(), digest });
+            self.add_call(input, event);
         }
         // Qwen Code can return to its prompt without a `Stop`.
         if is_qwen && input.is_idle_notice() {
@@ -380,7 +361,7 @@ pub(super) fn severity(kind: &str) -> Option<&'static str> {
     match kind {
         "tool.failed" | "run.failed" => Some("error"),
         "tool.denied" | "attention.timeout" | "control.rejected" | "error.raised" => Some("warning"),
-        "run.cancelled" | "control.accepted" => Some("notice"),
+        "run.cancelled" | "control.accepted" | presence::PRESENCE => Some("notice"),
         _ => kind.starts_with("attention.").then_some("notice"),
     }
 }

@@ -4,14 +4,13 @@ use serde::Deserialize;
 
 use super::content::ContentPolicy;
 use super::mapping::HookInput;
-use super::question::AgentQuestion;
+use super::question::{AgentQuestion, NO_DECISION};
 use crate::ops::config::CodingAgent;
 
 /// The tool with which Codex asks its user. It has no `PermissionRequest`.
 pub(super) const CODEX_INPUT_TOOL: &str = "request_user_input";
 /// The tools whose `requiresUserInteraction` makes Qwen Code ignore a hook's approval.
 const QWEN_CODE_INTERACTIVE_TOOLS: [&str; 3] = ["ask_user_question", "exit_plan_mode", "propose_goal"];
-const NO_DECISION: &str = "the agent takes this answer only in its terminal";
 
 /// Returns the question that a hook asks, if it asks one. Extends [`AgentQuestion::of`] by this module's questions.
 pub(super) fn question_of(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<AgentQuestion> {

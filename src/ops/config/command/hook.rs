@@ -65,6 +65,8 @@ pub(crate) enum HookAction {
     Listen(String),
     /// Report the end of this session if its agent does not. A hook that begins a session starts such a process.
     Monitor(String),
+    /// Serve the question on standard input while Codex asks it too. The hook of that question starts such a process.
+    ShareQuestion,
     /// Publish the stored events. A hook that runs out of time starts such a process.
     SendBacklog,
     /// Add the hooks to the agent's settings, with these flags in their command.
@@ -84,6 +86,10 @@ pub(crate) struct HookCommand {
     pub(crate) capture: Option<String>,
     /// How long a question waits for an answer.
     pub(crate) wait: Duration,
+    /// How long a question can be answered through the relay while the agent also shows its own prompt.
+    pub(crate) shared_wait: Duration,
+    /// Whether an agent that has no prompt, such as `codex exec`, continues without waiting for an answer.
+    pub(crate) is_interactive_only: bool,
     /// How long a question waits unless a client holds it.
     pub(crate) unattended_wait: Option<Duration>,
     /// With `--wait-while-away`: the time without terminal input after which the user counts as away.
@@ -109,13 +115,18 @@ impl HookCommand {
             "uninstall" => (HookAction::Uninstall, value(given, "agent")?),
             _ if value(given, "send-backlog") == Some(true) => (HookAction::SendBacklog, verb.to_owned()),
             _ if let Some(session) = value(given, "monitor") => (HookAction::Monitor(session), verb.to_owned()),
-            _ => (value(given, "listen-for").map_or(HookAction::Publish, HookAction::Listen), verb.to_owned()),
+            _ if let Some(session) = value(given, "listen-for") => (HookAction::Listen(session), verb.to_owned()),
+            _ if value(given, "share-question") == Some(true) => (HookAction::ShareQuestion, verb.to_owned()),
+            _ => (HookAction::Publish, verb.to_owned()),
         };
         let secret_variables = given.try_get_many::<String>("secret-env").ok().flatten();
         let agent = CodingAgent::named(&agent)?;
         let waits_while_away = value(given, "wait-while-away") == Some(true);
-        let has_no_limit = waits_while_away && given.value_source("wait") == Some(ValueSource::DefaultValue);
-        let wait = if has_no_limit { DURATION_MAX } else { value(given, "wait").unwrap_or_default() };
+        let wait = value(given, "wait").unwrap_or_default();
+        let is_default_wait = given.try_contains_id("wait").is_ok_and(|is_defined| is_defined)
+            && given.value_source("wait") == Some(ValueSource::DefaultValue);
+        let shared_wait = if is_default_wait { DURATION_MAX } else { wait };
+        let wait = if waits_while_away { shared_wait } else { wait };
         Some(Self {
             action,
             agent,
@@ -124,6 +135,8 @@ impl HookCommand {
             settings: value(given, "settings"),
             capture: value(given, "capture"),
             wait: wait.min(agent.wait_max()),
+            shared_wait,
+            is_interactive_only: value(given, "interactive-only").unwrap_or(false),
             unattended_wait: value(given, "wait-unattended").or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
             away_after: value(given, "away-after").filter(|_| waits_while_away),
             timeout: value(given, "timeout").unwrap_or_default(),
@@ -162,7 +175,7 @@ fn given_flags(given: &ArgMatches) -> Vec<String> {
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn options() -> [Arg; 10] {
+fn options() -> [Arg; 11] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
     };
@@ -197,6 +210,7 @@ fn options() -> [Arg; 10] {
             .default_value("30s")
             .requires("wait-while-away")
             .value_parser(idle_time),
+        flag("interactive-only", "Do not wait for an answer in a scripted run that has no prompt, such as codex exec"),
         valued("timeout", "DURATION", "How long to wait for the relay before letting the agent continue")
             .default_value("800ms")
             .value_parser(duration),
@@ -213,12 +227,13 @@ pub(super) fn command() -> Command {
         let listen = Arg::new("listen-for").long("listen-for").hide(true);
         let monitor = Arg::new("monitor").long("monitor").hide(true);
         let send = Arg::new("send-backlog").long("send-backlog").action(ArgAction::SetTrue).hide(true);
+        let share = Arg::new("share-question").long("share-question").action(ArgAction::SetTrue).hide(true);
         let help = format!("Example:\n  aep-relay hook {} < payload.json\n\n{PUBLISH_HELP}", agent.name());
         Command::new(agent.name())
             .about(about)
             .arg(url())
             .args(options())
-            .args([listen, monitor, send])
+            .args([listen, monitor, send, share])
             .after_help(help)
     };
     let edit = |name: &'static str, about: &'static str| {

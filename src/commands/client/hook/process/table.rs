@@ -57,10 +57,19 @@ pub(super) fn in_terminals() -> Vec<ProcessEntry> {
         status.lines().find(|line| line.starts_with("Uid:")).map(str::to_owned)
     };
     let user = user_of("self");
-    let files = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all = files.filter_map(|file| read_stat(file.file_name().to_str()?.parse().ok()?));
-    let own = all.filter(|entry| has_terminal(entry) && user_of(&entry.identity.pid.to_string()) == user);
+    let own = read_all_stats().filter(|entry| has_terminal(entry) && user_of(&entry.identity.pid.to_string()) == user);
     own.map(with_details).filter(has_terminal).collect()
+}
+
+/// Returns the ids of a process's children.
+pub(super) fn children(parent: u32) -> Vec<u32> {
+    let all = if is_linux() { read_all_stats().collect() } else { run_ps(&["-x"]).unwrap_or_default() };
+    all.into_iter().filter(|entry| entry.parent == parent).map(|entry| entry.identity.pid).collect()
+}
+
+fn read_all_stats() -> impl Iterator<Item = ProcessEntry> {
+    let files = fs::read_dir("/proc").into_iter().flatten().flatten();
+    files.filter_map(|file| read_stat(file.file_name().to_str()?.parse().ok()?))
 }
 
 /// Reads `/proc/PID/stat`, which has everything but the arguments.

@@ -66,6 +66,7 @@ impl LockedSession<'_> {
         }
         self.cancel_run("shutdown", capture);
         self.state.calls.clear();
+        self.state.questions.iter_mut().for_each(|open| open.has_moved = false);
         self.state.monitored = None;
     }
 

@@ -6,7 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::LockedSession;
+use super::presence::DeskPresence;
+use super::{AskedCall, LockedSession};
 use crate::base::time::whole_ms;
 use crate::commands::client::hook::content::ContentFilter;
 use crate::commands::client::hook::mapping::{DraftEvent, HookInput, json};
@@ -14,10 +15,25 @@ use crate::commands::client::hook::question::AgentQuestion;
 use crate::commands::client::hook::terminal_question::CODEX_INPUT_TOOL;
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
-use crate::wire::json::ObjectWriter;
+use crate::wire::json::{ObjectWriter, quoted};
 
-/// The member of a payload that says that only the agent's terminal takes the answer.
-const IN_TERMINAL: &str = r#""respond_via":["oob"]"#;
+/// Returns the members of a payload that say that only the agent's terminal takes the answer, and why. Consumers at
+/// any capture level see the `reason`.
+fn terminal_members(reason: &str) -> String {
+    let (first, rest) = reason.split_at(reason.ceil_char_boundary(1));
+    let sentence = quoted(&format!("{}{rest}.", first.to_uppercase()));
+    format!(r#""respond_via":["oob"],"terminal_reason":{}"#, String::from_utf8_lossy(&sentence))
+}
+
+/// Where a question that is being published takes its answer.
+#[derive(Clone, Copy)]
+pub(crate) enum AnswerChannel<'a> {
+    Relay {
+        needs_hold: bool,
+    },
+    /// Only in the terminal, for this reason.
+    Terminal(&'a str),
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum QuestionStage {
@@ -26,7 +42,7 @@ pub(crate) enum QuestionStage {
     Published,
     /// Published, but it can be answered only in the agent's terminal.
     InTerminal,
-    /// Ended. It stays in the state until its hook has exited.
+    /// Ended, or moved to the terminal. It stays in the state until its hook has exited and the agent has continued.
     Closed,
 }
 
@@ -45,6 +61,14 @@ pub(crate) struct OpenQuestion {
     pub(crate) answer: Option<String>,
     /// Why there is no answer.
     pub(crate) reason: String,
+    /// Whether Codex's terminal asks it too, and its daemon reports an answer there.
+    #[serde(default)]
+    pub(crate) is_shared: bool,
+    /// Whether it has moved to the terminal, and the agent has not continued since.
+    #[serde(default)]
+    pub(super) has_moved: bool,
+    /// Missing if the agent has no terminal.
+    pub(super) presence: Option<DeskPresence>,
 }
 
 impl OpenQuestion {
@@ -52,21 +76,60 @@ impl OpenQuestion {
     pub(crate) fn awaits_answer(&self) -> bool {
         matches!(self.stage, QuestionStage::Queued | QuestionStage::Published)
     }
+
+    /// Returns whether the agent may still be waiting for the answer, here or in its terminal.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        self.stage != QuestionStage::Closed || self.has_moved
+    }
+
+    /// Returns an event that names this question.
+    pub(super) fn event_about(&self, kind: &str, data: String) -> DraftEvent {
+        DraftEvent {
+            kind: kind.to_owned(),
+            capture: self.event.capture.clone(),
+            run: self.event.run.clone(),
+            subject: Some(self.id.clone()),
+            cause: Some(self.id.clone()),
+            data,
+        }
+    }
 }
 
 pub(crate) enum QuestionEnd<'a> {
     /// Answered. Holds the JSON of the recorded answer, and the command's id unless the answer came from the terminal.
     Answered(&'a str, Option<&'a str>),
+    /// Codex's terminal has taken an answer, which its daemon does not reveal.
+    AnsweredInTerminal,
     /// No answer arrived within `--wait`.
     TimedOut,
     /// No client held the question within `--wait-unattended`.
     Unattended,
     /// The user has returned to the terminal, with `--wait-while-away`.
     UserReturned,
+    /// The agent cannot take an answer from the relay any more, for this reason.
+    HandedOver(&'a str),
     /// The relay cannot deliver an answer, for this reason.
     Unreachable(&'a str),
     /// The agent no longer waits for an answer, for this reason.
     Dismissed(&'a str),
+}
+
+impl QuestionEnd<'_> {
+    /// Returns whether the agent asks in its terminal afterwards.
+    const fn moves_to_terminal(&self) -> bool {
+        !matches!(self, Self::Answered(..) | Self::AnsweredInTerminal | Self::Dismissed(_))
+    }
+
+    /// Returns why the hook has no answer.
+    const fn reason(&self) -> &str {
+        match self {
+            Self::Answered(..) | Self::AnsweredInTerminal => "the question was answered there",
+            Self::TimedOut => "no answer arrived in time",
+            Self::Unattended => "no watch page or notifier was there to answer",
+            Self::UserReturned => "the user has returned to the terminal",
+            Self::HandedOver(reason) | Self::Unreachable(reason) | Self::Dismissed(reason) => reason,
+        }
+    }
 }
 
 impl LockedSession<'_> {
@@ -107,63 +170,91 @@ impl LockedSession<'_> {
             expires_ms: now.saturating_add(whole_ms(wait)),
             answer: None,
             reason: String::new(),
+            is_shared: false,
+            has_moved: false,
+            presence: question.last_input.map(|since| DeskPresence { since, is_at_desk: false }),
         });
         id
     }
 
-    /// Adds the event of a question that only the agent's terminal can answer.
-    pub(crate) fn ask_in_terminal(&mut self, input: &HookInput<'_>, question: &AgentQuestion) {
-        // Claude Code also sends a notification about a request that is already shown.
-        if input.name == "Notification" && self.questions().iter().any(|open| open.stage != QuestionStage::Closed) {
+    /// Like [`Self::queue`], for a question that Codex's terminal asks too.
+    pub(crate) fn queue_shared(
+        &mut self,
+        input: &HookInput<'_>,
+        question: &AgentQuestion,
+        call: &AskedCall,
+        wait: Duration,
+    ) -> String {
+        let id = self.queue(input, question, wait);
+        if let Some(open) = self.question_mut(&id) {
+            open.is_shared = true;
+            open.event.cause = Some(call.event.clone());
+        }
+        id
+    }
+
+    /// Adds the event of a question that only the agent's terminal can answer, for this `reason`.
+    pub(crate) fn ask_in_terminal(&mut self, input: &HookInput<'_>, question: &AgentQuestion, reason: &str) {
+        // Claude Code also sends a notification about a request that is already shown. Consumers take it for the same
+        // question only directly after the move to the terminal, and the user's reaction may lie between the two.
+        let is_shown = |open: &OpenQuestion| {
+            open.stage != QuestionStage::Closed || (open.has_moved && open.presence.is_some_and(|at| at.is_at_desk))
+        };
+        if input.name == "Notification" && self.questions().iter().any(is_shown) {
             return;
         }
         let id = self.queue(input, question, Duration::ZERO);
-        self.publish_question(&id, QuestionStage::InTerminal, false);
+        self.publish_question(&id, AnswerChannel::Terminal(reason));
     }
 
-    /// Adds the event of a queued question and moves the question to `stage`. Returns the event and its payload.
-    pub(crate) fn publish_question(
-        &mut self,
-        id: &str,
-        stage: QuestionStage,
-        needs_hold: bool,
-    ) -> Option<(String, String)> {
+    /// Adds the event of a queued question. Returns the event and its payload.
+    pub(crate) fn publish_question(&mut self, id: &str, channel: AnswerChannel<'_>) -> Option<(String, String)> {
         let open = self.question_mut(id)?;
-        open.stage = stage;
         let data = mem::take(&mut open.event.data);
-        let channel = if stage == QuestionStage::InTerminal {
-            IN_TERMINAL.to_owned()
-        } else {
-            let expiry = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(open.expires_ms));
-            let hold = if needs_hold { r#","needs_hold":true"# } else { "" };
-            format!(r#""respond_via":["control"],"expires_at":"{expiry}"{hold}"#)
+        let members = match channel {
+            AnswerChannel::Terminal(reason) => {
+                open.stage = QuestionStage::InTerminal;
+                reason.clone_into(&mut open.reason);
+                terminal_members(reason)
+            }
+            AnswerChannel::Relay { needs_hold } => {
+                open.stage = QuestionStage::Published;
+                let channels = if open.is_shared { r#""control","oob""# } else { r#""control""# };
+                let expiry = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(open.expires_ms));
+                let hold = if needs_hold { r#","needs_hold":true"# } else { "" };
+                format!(r#""respond_via":[{channels}],"expires_at":"{expiry}"{hold}"#)
+            }
         };
-        let draft = DraftEvent { data: format!("{},{channel}}}", data.strip_suffix('}')?), ..open.event.clone() };
+        let draft = DraftEvent { data: format!("{},{members}}}", data.strip_suffix('}')?), ..open.event.clone() };
         Some((self.emit_as(id, &draft), data))
     }
 
     /// Closes a question. If it was published, adds the events that end it. A question that could not reach the relay
     /// is recorded as one that expired at once.
     pub(crate) fn close_question(&mut self, id: &str, end: &QuestionEnd<'_>) {
-        if let QuestionEnd::Unreachable(_) = end
+        if end.moves_to_terminal()
             && let Some(open) = self.question_mut(id).filter(|open| open.stage == QuestionStage::Queued)
         {
             open.expires_ms = open.asked_ms;
-            self.publish_question(id, QuestionStage::Published, false);
+            self.publish_question(id, AnswerChannel::Relay { needs_hold: false });
         }
-        let Some(open) = self.question_mut(id).filter(|open| open.stage != QuestionStage::Closed) else { return };
+        if let QuestionEnd::UserReturned = end {
+            self.report_reaction(id);
+        }
+        let Some(open) = self.question_mut(id) else { return };
+        let ends_move = open.has_moved && matches!(end, QuestionEnd::AnsweredInTerminal);
+        if open.stage == QuestionStage::Closed && !ends_move {
+            return;
+        }
         let was_published = mem::replace(&mut open.stage, QuestionStage::Closed) != QuestionStage::Queued;
         open.event.data.clear();
-        open.reason = match end {
-            QuestionEnd::Answered(..) => "the question was answered there",
-            QuestionEnd::TimedOut => "no answer arrived in time",
-            QuestionEnd::Unattended => "no watch page or notifier is there to answer",
-            QuestionEnd::UserReturned => "the user has returned to the terminal",
-            QuestionEnd::Unreachable(reason) | QuestionEnd::Dismissed(reason) => reason,
-        }
-        .to_owned();
+        open.has_moved = end.moves_to_terminal();
+        end.reason().clone_into(&mut open.reason);
         let waited = now_ms().saturating_sub(open.asked_ms);
-        let about = DraftEvent { subject: Some(id.to_owned()), cause: Some(id.to_owned()), ..open.event.clone() };
+        let about = open.event_about("", String::new());
+        if let Some(call) = open.event.cause.clone().filter(|_| !open.has_moved) {
+            self.release_call(&call);
+        }
         let event = |kind: &str, data: String| DraftEvent { kind: kind.to_owned(), data, ..about.clone() };
         let resolved = |how: &str, more: &str| {
             event("attention.resolved", format!(r#"{{"resolution":"{how}","latency_ms":{waited}{more}}}"#))
@@ -178,14 +269,28 @@ impl LockedSession<'_> {
                 let (answered, _) = self.emit(&DraftEvent { cause, ..event("attention.answered", json(data)) });
                 DraftEvent { cause: Some(answered), ..resolved("answered", "") }
             }
+            QuestionEnd::AnsweredInTerminal => resolved("answered", r#","via":"oob""#),
             QuestionEnd::TimedOut | QuestionEnd::Unattended | QuestionEnd::UserReturned => {
-                event("attention.timeout", format!(r#"{{"after_ms":{waited},{IN_TERMINAL}}}"#))
+                event("attention.timeout", format!(r#"{{"after_ms":{waited},{}}}"#, terminal_members(end.reason())))
             }
-            QuestionEnd::Unreachable(_) => resolved("dismissed", &format!(",{IN_TERMINAL}")),
+            QuestionEnd::HandedOver(reason) => resolved("dismissed", &format!(",{}", terminal_members(reason))),
+            // The reason may name the relay's address or quote its response.
+            QuestionEnd::Unreachable(_) => {
+                resolved("dismissed", &format!(",{}", terminal_members("the hook could not reach the relay")))
+            }
             QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
         };
-        self.state.is_handed_over |= !matches!(end, QuestionEnd::Answered(..) | QuestionEnd::Dismissed(_));
+        self.state.is_handed_over = end.moves_to_terminal() || (self.state.is_handed_over && !ends_move);
         self.emit(&last);
+    }
+
+    /// Forgets the questions that have moved to the terminal, because their agent has continued with this hook. A
+    /// shared question stays, because the daemon reports its end.
+    pub(super) fn forget_moved_questions(&mut self, input: &HookInput<'_>) {
+        let subagent = input.subagent();
+        for open in self.state.questions.iter_mut().filter(|open| open.subagent == subagent && !open.is_shared) {
+            open.has_moved = false;
+        }
     }
 
     /// Ends the tool call that a denied question was about. No agent has a hook for that.
@@ -225,7 +330,8 @@ impl LockedSession<'_> {
                 // Codex runs calls in parallel, so one can finish while the user is asked about another.
                 "PostToolUse" if input.agent == CodingAgent::Codex => {
                     let is_other_call = call.zip(open.event.cause.as_ref()).is_some_and(|(call, id)| call.event != *id);
-                    is_own && is_in_terminal && !is_other_call
+                    let is_own_call = call.is_some() && !is_other_call;
+                    is_own && ((is_in_terminal && !is_other_call) || (open.is_shared && is_own_call))
                 }
                 // A request for input that Codex refuses has no result.
                 "PreToolUse" if input.agent == CodingAgent::Codex => {
@@ -255,6 +361,10 @@ impl LockedSession<'_> {
             Some(answer) => QuestionEnd::Answered(answer, None),
             None => QuestionEnd::Dismissed("the agent no longer waits for this answer"),
         };
-        settled.iter().for_each(|id| self.close_question(id, &end));
+        for id in &settled {
+            // The daemon reports such an answer too, but this hook may come first.
+            let is_answered = self.question(id).is_some_and(|open| open.is_shared) && input.name != "SessionEnd";
+            self.close_question(id, if is_answered { &QuestionEnd::AnsweredInTerminal } else { &end });
+        }
     }
 }

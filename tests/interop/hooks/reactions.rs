@@ -1,0 +1,104 @@
+//! The events that tell `notify` whether the user has reacted to a question at the desk.
+
+use std::thread;
+use std::time::Duration;
+
+use super::simulated::{AgentInput, SimulatedAgent};
+use super::*;
+use crate::agents::PRESENCE;
+
+/// Covers two checks of the monitor.
+const MONITOR_TIME: Duration = Duration::from_millis(2500);
+
+/// Starts an agent whose user has just typed a prompt.
+fn start(setup: &Setup, program: &str, prompt_hook: &str) -> SimulatedAgent {
+    let mut agent = SimulatedAgent::start(setup, program, &AgentInput::Terminal, "");
+    agent.press_key();
+    agent.run(&hook(prompt_hook, json!({"prompt": "go"})));
+    agent
+}
+
+/// Returns the values of `at_desk` that have been reported for the first question.
+fn reports(setup: &Setup) -> Vec<bool> {
+    let events = setup.events();
+    let question = events.iter().find(|event| event["type"] == "attention.requested").unwrap();
+    let reports = events.iter().filter(|event| event["type"] == PRESENCE && event["subject"] == question["id"]);
+    reports.map(|event| event["data"]["at_desk"].as_bool().unwrap()).collect()
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn only_a_key_after_a_question_in_the_terminal_is_a_reaction() {
+    // The questions go to the terminal at once, and after a wait.
+    for (name, program, flags) in
+        [("qwen-code", "qwen", "--wait-while-away --capture=redacted"), ("codex", "codex", "--wait=100ms")]
+    {
+        let setup = Setup::new(name);
+        let mut agent = start(&setup, program, "UserPromptSubmit");
+        agent.start_hook(&permission("sleep 15"), flags).expect_no_decision("asks in its terminal");
+        thread::sleep(MONITOR_TIME);
+        assert_eq!(reports(&setup), [false; 0], "{name}");
+        agent.press_key();
+        wait_until("the reaction is reported", || reports(&setup) == [true]);
+        assert_eq!(setup.events().last().unwrap()["capture"], "metadata");
+        // The key may have been the answer, so leaving afterwards is no reason to ring.
+        agent.set_idle(600);
+        thread::sleep(MONITOR_TIME);
+        assert_eq!(reports(&setup), [true], "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn a_key_is_no_reaction_once_the_agent_has_continued() {
+    let setup = Setup::new("codex");
+    let mut agent = start(&setup, "codex", "UserPromptSubmit");
+    agent.start_hook(&permission("ls"), "--wait=100ms").expect_no_decision("no answer arrived");
+    agent.run(&hook("PostToolUse", json!({"tool_name": "Bash"})));
+    agent.press_key();
+    thread::sleep(MONITOR_TIME);
+    assert_eq!(reports(&setup), [false; 0]);
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn leaving_again_is_reported_while_a_hook_still_blocks_the_agent() {
+    let setup = Setup::new("codex");
+    let mut agent = start(&setup, "codex", "UserPromptSubmit");
+    let waiting = agent.start_hook(&permission("ls"), "");
+    wait_until("the question is published", || setup.events().len() == 2);
+    agent.press_key();
+    wait_until("the reaction is reported", || reports(&setup) == [true]);
+    agent.set_idle(31);
+    wait_until("the absence is reported", || reports(&setup) == [true, false]);
+    setup.answer(&setup.events()[1], &json!({"option": "allow"}));
+    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn the_notification_of_claude_code_is_no_new_question_after_a_reaction() {
+    let setup = Setup::new("claude-code");
+    let mut agent = start(&setup, "claude", "UserPromptSubmit");
+    agent.start_hook(&permission("ls"), "--wait=100ms").expect_no_decision("no answer arrived");
+    agent.press_key();
+    wait_until("the reaction is reported", || reports(&setup) == [true]);
+    agent.run(&hook("Notification", json!({"notification_type": "permission_prompt", "message": "Claude waits"})));
+    assert_eq!(setup.types(), ["run.started", "attention.requested", "attention.timeout", PRESENCE]);
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn input_to_gemini_cli_is_a_reaction_only_if_a_command_starts() {
+    let setup = Setup::new("gemini-cli");
+    let mut agent = start(&setup, "gemini", "BeforeAgent");
+    agent.start_command();
+    agent.run(&hook("Notification", json!({"notification_type": "ToolPermission", "message": "Confirm"})));
+    // This is how the terminal's reply to a query looks.
+    agent.set_idle(0);
+    thread::sleep(MONITOR_TIME);
+    assert_eq!(reports(&setup), [false; 0]);
+    agent.press_key();
+    agent.start_command();
+    wait_until("the reaction is reported", || reports(&setup) == [true]);
+}
