@@ -70,3 +70,30 @@ fn a_flood_of_questions_leaves_another_principals_also_after_a_restart() {
         }
     }
 }
+
+#[test]
+fn an_overflow_is_reported_only_to_tokens_that_may_read_an_affected_session() {
+    let server = Guarded::start(&format!("cores = 1\nmax-body = '256KiB'\nbuffer-bytes = '4MiB'\n{HS256}"));
+    let flood = |team: &str| {
+        let token = signed(json!({"sub": team, "aep": {"publish": [{"session": format!("{team}/*")}]}}));
+        let questions: Vec<String> = (0..300).map(|number| ask(&format!("{team}/{number}")).build()).collect();
+        assert_eq!(server.ask(&token, "POST /events", &questions.join("\n")).status, 202);
+    };
+    flood("team-a");
+    flood("team-b");
+    for (filter, is_reported) in [
+        (json!({}), true),
+        (json!({"agent": "coder"}), true),
+        (json!({"session": "team-*"}), true),
+        (json!({"session": "team-a/*"}), true),
+        (json!({"session": "team-b/1*"}), true),
+        (json!({"session": "team-b/0"}), true),
+        (json!({"session": ["other", "team-b/0"]}), true),
+        (json!({"session": "team-c/*"}), false),
+        (json!({"session": "team-ab/*"}), false),
+        (json!({"session": "team-a"}), false),
+    ] {
+        let page = listed(&server, &granting(json!({"read": [{"filter": filter}]})));
+        assert_eq!(page["incomplete"] == true, is_reported, "{filter}");
+    }
+}

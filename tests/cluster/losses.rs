@@ -90,6 +90,7 @@ fn record_lost_without_a_skipped_sequence_number_is_announced() {
         assert_eq!(consumer.json()["type"], "closing");
         wait_until("the relay recovers", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));
         assert_eq!(replay(&relay, &after(&["s"], 1)), notice_then(&sent, 3));
+        assert_eq!(relay.get("/questions").json()["incomplete"], true, "the record may have held a question");
     }
 }
 

@@ -85,6 +85,7 @@ fn a_purged_session_leaves_the_others_listed() {
     let list = restarted.get("/history").json();
     let names = list["sessions"].as_array().unwrap().iter().map(|entry| &entry["session"]);
     assert_eq!(Vec::from_iter(names), ["new", "filler", "old"]);
+    assert_eq!(restarted.get("/questions").json().get("incomplete"), None);
     assert_eq!(replay(&restarted, &after(&["old"], 1)), old[2..]);
 }
 

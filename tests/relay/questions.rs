@@ -12,6 +12,7 @@ use crate::support::routing::expect_routed;
 use crate::support::*;
 
 const TERMINAL: &str = r#"{"respond_via":["oob"]}"#;
+const BACK_TO_SCHEMA_5: &str = "DROP TABLE question; DROP TABLE question_state; PRAGMA user_version = 5";
 
 /// How a relay's events reach the next one.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -320,7 +321,7 @@ fn the_questions_of_a_history_from_before_the_list_are_found() {
     publish_each(&relay, &[outcome("attention.timeout", "moved").agent("codex")]);
     let before = items(&relay, &[]);
     site.stop(relay);
-    site.database().execute_batch("DROP TABLE question; DROP TABLE question_state; PRAGMA user_version = 5").unwrap();
+    site.database().execute_batch(BACK_TO_SCHEMA_5).unwrap();
     for _restart in 0..2 {
         let relay = site.start(3, |_| {});
         assert_eq!((items(&relay, &[]), before.len()), (before.clone(), 2));
@@ -357,14 +358,26 @@ fn further_sockets_of_an_agent_do_not_take_its_restored_claim() {
     expect_routed(&mut Ws::hello(&relay, "consumer", "page"), "s", &mut agent);
 }
 
+/// Asks a question in the session `s` that names no call, and moves it to the terminal.
+fn ask_and_move(relay: &Relay, seq: u64, id: &str) {
+    let timeout = event("s", seq + 1).kind("attention.timeout").text("subject", id).agent("codex");
+    publish_each(relay, &[event("s", seq).kind("attention.requested").id(id), timeout]);
+}
+
+/// Lets a call close the first of two moved questions.
+fn close_first_of_two(relay: &Relay) {
+    ask_and_move(relay, 1, "first");
+    ask_and_move(relay, 3, "second");
+    publish_each(relay, &[event("s", 5).kind("tool.requested").id("call")]);
+    assert_eq!(ids(relay, &[]), ["second"]);
+}
+
 #[test]
 fn a_call_that_closed_one_moved_question_closes_no_other_after_a_restart() {
-    for restart in [Restart::Snapshot, Restart::History] {
+    for restart in RESTARTS {
         let site = Site::new(restart);
         let relay = site.start(2, |_| {});
-        let moved = |seq, id| event("s", seq).kind("attention.timeout").text("subject", id).agent("codex");
-        publish_each(&relay, &[ask("s"), event("s", 2).kind("attention.requested").id("second")]);
-        publish_each(&relay, &[moved(3, "s"), moved(4, "second"), event("s", 5).kind("tool.requested").id("call")]);
+        close_first_of_two(&relay);
         site.stop(relay);
         let relay = site.start(2, |_| {});
         assert_eq!(ids(&relay, &[]), ["second"], "{restart:?}");
@@ -373,6 +386,52 @@ fn a_call_that_closed_one_moved_question_closes_no_other_after_a_restart() {
         publish_each(&relay, &[event("s", 7).kind("tool.requested")]);
         assert_eq!(ids(&relay, &[]), [""; 0]);
     }
+}
+
+#[test]
+fn the_result_of_a_call_that_closed_a_question_closes_no_later_one_after_a_restart() {
+    let site = Site::new(Restart::History);
+    let relay = site.start(2, |_| {});
+    close_first_of_two(&relay);
+    ask_and_move(&relay, 6, "third");
+    publish_each(&relay, &[event("s", 8).kind("tool.completed").text("cause", "call")]);
+    publish_each(&relay, &[event("s", 9).kind("attention.resolved").text("subject", "second")]);
+    site.stop(relay);
+    assert_eq!(ids(&site.start(2, |_| {}), &[]), ["third"]);
+}
+
+#[test]
+fn a_call_closes_its_moved_question_in_a_history_that_has_not_recorded_that() {
+    for cause in ["upgrade", "import", "failed write"] {
+        let site = Site::new(if cause == "import" { Restart::Snapshot } else { Restart::History });
+        let relay = site.start(2, |_| {});
+        if cause == "failed write" {
+            let refusal = "CREATE TRIGGER refusal BEFORE DELETE ON question BEGIN SELECT RAISE(ABORT, 'refused'); END";
+            site.database().execute_batch(refusal).unwrap();
+        }
+        close_first_of_two(&relay);
+        site.stop(relay);
+        match cause {
+            "upgrade" => site.database().execute_batch(BACK_TO_SCHEMA_5).unwrap(),
+            "failed write" => site.database().execute_batch("DROP TRIGGER refusal").unwrap(),
+            _ => {}
+        }
+        for start in 0..3 {
+            let relay = site.start(2, |options| _ = options.env("AEP_HISTORY", "on"));
+            assert_eq!(ids(&relay, &[]), ["second"], "{cause}, start {start}");
+            site.stop(relay);
+        }
+    }
+}
+
+#[test]
+fn a_history_that_imports_a_snapshot_reports_the_questions_that_its_table_had_dropped() {
+    let site = Site::new(Restart::Snapshot);
+    let relay = site.start(1, |options| _ = options.env("AEP_BUFFER", 200));
+    relay.publish(&Vec::from_iter((0..201).map(|seq| event("s", seq).kind("attention.requested").build())));
+    site.stop(relay);
+    let relay = site.start(1, |options| _ = options.env("AEP_HISTORY", "on"));
+    assert_eq!((ids(&relay, &[]).len(), &page(&relay, &[])["incomplete"]), (200, &json!(true)));
 }
 
 #[test]

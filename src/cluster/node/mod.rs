@@ -26,7 +26,7 @@ use super::continuity::ContinuityCheck;
 use super::feed::{self, FeedEvent, GapKind};
 use super::issuers::{self, IssuerTable};
 use super::members::MemberTable;
-use super::record::{ClusterNote, ConnKey, RecordTopic};
+use super::record::{ClusterNote, ConnKey, RecordTopic, first_arrival};
 use super::writer::StreamWriter;
 use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
@@ -433,6 +433,11 @@ impl ClusterNode {
             "unread records are missing from the NATS stream, so consumers must reconnect; raise \
              AEP_CLUSTER_BYTES or AEP_CLUSTER_AGE if they expired, or check the NATS servers' logs for data loss"
         );
+        // A starting relay cannot tell a loss from a purged session. After other gaps, it builds the tables again.
+        if self.view.has_joined && matches!(kind, GapKind::Interior) {
+            let arrival = first_arrival(self.view.base + self.view.sequence + 1);
+            self.cores.broadcast(|| FeedItem::QuestionsLost(arrival));
+        }
         self.view.has_joined = false;
         self.health.check(&self.writer, &self.view, &self.cores);
         self.context.metrics.cluster_gaps.increment();

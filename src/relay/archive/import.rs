@@ -71,7 +71,8 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
         })?;
     }
     // A request without the evicted events around it would hide their loss from a resume, so it is not stored.
-    if let Some(until_ms) = relays.iter().filter_map(|relay| relay.owner.evicted_questions_until(now_ms)).max() {
+    let until_ms = relays.iter().map(|relay| relay.owner.evicted_questions_until(now_ms)).fold(0, u64::max);
+    if until_ms > now_ms {
         let loss = QuestionChange::Lost(QuestionLoss { arrival: database.bounds().last, until_ms });
         database.write(|database| database.change_question(&loss))?;
     }

@@ -33,13 +33,8 @@ pub(super) fn restore(database: &mut HistoryDatabase, tables: &mut [&mut Questio
     let read = database.read(|database| reader.read_all(database, tables));
     if let Err(error) = listed.and(read) {
         error!(%error, "cannot read all open questions from history.db; check the disk and its free space");
-        tables.iter_mut().for_each(|table| table.restore_loss(unknown_loss(database.bounds().last)));
+        tables.iter_mut().for_each(|table| table.add_loss(QuestionLoss::unknown(database.bounds().last)));
     }
-}
-
-/// Returns the loss of questions up to an arrival number, whose deadlines are unknown.
-fn unknown_loss(arrival: u64) -> QuestionLoss {
-    QuestionLoss { arrival, until_ms: u64::MAX }
 }
 
 /// The selections of events that a restore reads.
@@ -77,7 +72,7 @@ impl<'a> QuestionReader<'a> {
 
     fn read_all(&mut self, database: &HistoryDatabase, tables: &mut [&mut QuestionTable]) -> HistoryResult<()> {
         let loss = database.question_loss()?;
-        tables.iter_mut().for_each(|table| table.restore_loss(loss));
+        tables.iter_mut().for_each(|table| table.add_loss(loss));
         let mut sessions: BTreeMap<Option<Arc<str>>, SessionRows> = BTreeMap::new();
         for row in database.question_rows()? {
             sessions.entry(row.session.clone()).or_default().insert(row.arrival, row);
@@ -102,6 +97,7 @@ impl<'a> QuestionReader<'a> {
         table: &mut QuestionTable,
     ) -> StoreResult<()> {
         let client = rows.values().rev().find_map(|row| row.client.clone());
+        let applied_call = rows.values().map(|row| row.applied_call).max().unwrap_or(0);
         let key_before = |row: &QuestionRow| Key::new(position_of(row.placement), row.arrival.saturating_sub(1));
         let mut after = rows.values().map(key_before).min();
         let mut is_finished = false;
@@ -111,7 +107,7 @@ impl<'a> QuestionReader<'a> {
             let selection = self.filters.select(if needs_steps { &self.filters.steps } else { &self.filters.closing });
             is_finished = store.by_position(session, KeyRange::After(after), &selection, &mut |item| {
                 after = Some(item.key());
-                apply_item(item, rows, table, &mut self.parser);
+                apply_item(item, rows, applied_call, table, &mut self.parser);
                 table.awaits_step(session) == needs_steps
             })?;
         }
@@ -125,7 +121,13 @@ impl<'a> QuestionReader<'a> {
     }
 }
 
-fn apply_item(item: KeyedItem<'_>, rows: &mut SessionRows, table: &mut QuestionTable, parser: &mut Parser) {
+fn apply_item(
+    item: KeyedItem<'_>,
+    rows: &mut SessionRows,
+    applied_call: u64,
+    table: &mut QuestionTable,
+    parser: &mut Parser,
+) {
     let arrival = item.key().arrival();
     match item {
         KeyedItem::Event(stored) => {
@@ -135,11 +137,11 @@ fn apply_item(item: KeyedItem<'_>, rows: &mut SessionRows, table: &mut QuestionT
             {
                 table.apply(&event, arrival, row.principal);
             } else {
-                table.apply_to_open(&event, false);
+                table.apply_to_open(&event, arrival, arrival > applied_call);
             }
         }
         // The row stays, so that every start reports the loss.
-        KeyedItem::Damaged(_) if rows.remove(&arrival).is_some() => table.restore_loss(unknown_loss(arrival)),
+        KeyedItem::Damaged(_) if rows.remove(&arrival).is_some() => table.add_loss(QuestionLoss::unknown(arrival)),
         KeyedItem::Damaged(_) | KeyedItem::Skipped(..) => {}
     }
 }

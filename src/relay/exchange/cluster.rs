@@ -35,6 +35,7 @@ use crate::relay::reader::consumers::SubscriptionSpec;
 use crate::relay::reader::subscription;
 use crate::relay::shared::Shared;
 use crate::relay::{Relay, stream};
+use crate::store::history::QuestionLoss;
 
 /// How often a core with waiting publishers checks whether the cluster's queue has capacity again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -380,6 +381,7 @@ impl Relay {
                 FeedItem::Progress(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
                 FeedItem::Expire(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Expire(arrival)),
                 FeedItem::Questions(table) => *self.owner.questions_mut() = *table,
+                FeedItem::QuestionsLost(arrival) => self.owner.questions_mut().add_loss(QuestionLoss::unknown(arrival)),
                 FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
                 FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
                 FeedItem::Events(batch) => {

@@ -136,6 +136,13 @@ impl GrantList {
         self.0.iter().any(|entry| entry.sessions.as_ref().is_none_or(|any| any.contains(session)))
     }
 
+    /// Returns whether an event of some session whose name begins with `prefix` could match an entry.
+    pub(crate) fn admits_prefix(&self, prefix: &str) -> bool {
+        self.admits_session(prefix)
+            || (self.0.iter().filter_map(|entry| entry.sessions.as_ref()))
+                .any(|any| any.exact().iter().chain(any.prefixes()).any(|name| name.starts_with(prefix)))
+    }
+
     /// Returns whether the client may learn of a session without having received one of its events. An entry must
     /// match the session by name or prefix, or allow all of its events. `agent` is the session's agent, if known.
     pub(crate) fn reveals(&self, session: &str, agent: Option<&str>) -> bool {

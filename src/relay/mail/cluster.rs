@@ -179,6 +179,8 @@ pub enum FeedItem {
     Expire(u64),
     /// The questions that were open before the first event that this core gets. They replace its own.
     Questions(Box<QuestionTable>),
+    /// The stream lacks records up to this arrival number, which may have held questions.
+    QuestionsLost(u64),
     /// A claim on a session of this core has begun or ended.
     Claim(Box<ClaimNews>),
     /// The stream has a gap: forget all buffered history.

@@ -8,8 +8,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::relay::buffer::Key;
+use crate::relay::capture::{self, Lowered};
 use crate::relay::error::Code;
-use crate::relay::event::{Capture, Position};
+use crate::relay::event::{Capture, Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
 
@@ -49,6 +50,25 @@ pub struct HistoryItems {
     pub(crate) is_incomplete: bool,
     /// Whether the owner has nothing left to do.
     pub is_finished: bool,
+}
+
+/// Adds an item to the results if it is the first or fits in `bytes_max`. Returns whether it did.
+pub(crate) fn add_item(found: &mut HistoryItems, rank: u64, item: Vec<u8>, bytes_max: usize) -> bool {
+    found.has_more = !found.items.is_empty() && found.bytes + item.len() > bytes_max;
+    if !found.has_more {
+        found.bytes += item.len();
+        found.items.push((rank, item));
+    }
+    !found.has_more
+}
+
+/// Returns an event without the content that the client must not receive.
+pub(crate) fn render_event(event: &Event<'_>, filter: &Filter, ceiling: Capture) -> Vec<u8> {
+    let mut lowered = Vec::new();
+    match capture::lower(event, filter.ceiling(event, ceiling), &mut lowered) {
+        Lowered::Unchanged => event.raw().to_vec(),
+        Lowered::Rewritten(_) => lowered,
+    }
 }
 
 /// The data that a query reads on one owner.

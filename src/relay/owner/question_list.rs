@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use super::{Owner, OwnerWork};
 use crate::engine::service::CoreId;
-use crate::relay::capture::{self, Lowered};
 use crate::relay::event::{Capture, Event};
 use crate::relay::filter::Filter;
 use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
 use crate::relay::mail::cluster::{ClusterRequest, StreamRead};
-use crate::relay::mail::history::{HistoryQuery, HistoryTarget, add_routes, write_answerable};
+use crate::relay::mail::history::{HistoryQuery, HistoryTarget, add_item, add_routes, render_event, write_answerable};
 use crate::relay::mail::page::{Page, PageRequest};
 use crate::relay::mail::progress::ReplayPhase;
 use crate::relay::mail::{RelayMail, RelayMailQueue};
@@ -51,7 +50,7 @@ impl Owner {
 /// Adds the next matching questions to a query's results. Returns the work done, in bytes.
 fn read_step(table: &QuestionTable, filter: &Filter, query: &mut HistoryQuery) -> usize {
     let HistoryQuery { target: HistoryTarget::Questions(listing), found, .. } = query else { return 0 };
-    found.is_incomplete = table.is_incomplete(listing.now_ms);
+    found.is_incomplete = table.incomplete_until(filter.grants()) > listing.now_ms;
     let mut work = 0;
     // Later questions are left to the stream.
     let end = listing.before.min(query.until.map_or(u64::MAX, |until| until.saturating_add(1)));
@@ -75,20 +74,18 @@ fn read_step(table: &QuestionTable, filter: &Filter, query: &mut HistoryQuery) -
             break;
         }
         work += request.raw().len();
-        let mut item = render_item(question, filter, query.ceiling);
-        found.has_more = !found.items.is_empty() && found.bytes + item.len() > query.bytes_max;
-        if found.has_more {
+        let index = found.items.len();
+        if !add_item(found, arrival, render_item(question, filter, query.ceiling), query.bytes_max) {
             break;
         }
-        found.bytes += item.len();
+        let (_, item) = &mut found.items[index];
         if question.is_in_terminal() {
-            write_answerable(&mut item, Some("terminal"));
+            write_answerable(item, Some("terminal"));
         } else if !may_answer(listing.commands.as_deref(), session) {
-            write_answerable(&mut item, Some("unauthorized"));
+            write_answerable(item, Some("unauthorized"));
         } else {
-            listing.unrouted.push((found.items.len(), Arc::from(session)));
+            listing.unrouted.push((index, Arc::from(session)));
         }
-        found.items.push((arrival, item));
     }
     found.is_finished = true;
     work
@@ -102,13 +99,7 @@ fn may_answer(commands: Option<&Filter>, session: &str) -> bool {
 
 /// Returns a question's item, without its `answerable` member and its closing brace.
 fn render_item(question: &Question, filter: &Filter, ceiling: Capture) -> Vec<u8> {
-    let render = |event: Event<'_>| {
-        let mut lowered = Vec::new();
-        match capture::lower(&event, filter.ceiling(&event, ceiling), &mut lowered) {
-            Lowered::Unchanged => event.raw().to_vec(),
-            Lowered::Rewritten(_) => lowered,
-        }
-    };
+    let render = |event: Event<'_>| render_event(&event, filter, ceiling);
     let mut item = ObjectWriter::default();
     item.raw("event", &render(question.request()));
     if question.updates().next().is_some() {

@@ -56,15 +56,16 @@ impl Owner {
         }
     }
 
-    /// Returns until when the list would be incomplete without the questions whose events the buffers have evicted.
-    pub(in crate::relay) fn evicted_questions_until(&self, now_ms: u64) -> Option<u64> {
+    /// Returns until when the list would be incomplete if only the buffered events were left.
+    pub(in crate::relay) fn evicted_questions_until(&self, now_ms: u64) -> u64 {
         let is_evicted = |(arrival, question): &(u64, &Question)| {
             let session = self.directory.session(question.request().session().unwrap_or_default());
             let first = session.and_then(|id| self.directory.buffer(id)?.first_arrival());
             first.is_none_or(|first| first > *arrival)
         };
         let evicted = self.questions.before(u64::MAX).filter(is_evicted);
-        evicted.map(|(_, question)| question.missed_until(Some(now_ms))).max()
+        let ends = evicted.map(|(_, question)| question.missed_until(Some(now_ms)));
+        ends.fold(self.questions.incomplete_until(None), u64::max)
     }
 
     /// Returns when [`Owner::maintain_questions`] is next due.

@@ -10,6 +10,7 @@
 pub(crate) mod claims;
 mod endings;
 mod entries;
+mod losses;
 pub(crate) mod rules;
 pub(crate) mod saved;
 #[cfg(test)]
@@ -20,15 +21,14 @@ use std::sync::Arc;
 use crate::limits::Limits;
 use crate::relay::capture::{self, Lowered};
 use crate::relay::event::{Batch, Capture, Event, Fingerprinter, Parser};
+use crate::relay::filter::grants::GrantList;
 use crate::store::history::{QuestionChange, QuestionLoss};
 use claims::{SessionClaim, UnclaimedSessions};
 use endings::RecentEndings;
 use entries::{QuestionEntries, bytes_of};
+use losses::QuestionLosses;
 use rules::{EventEffect, EventRole, LOSS_MS, Question, QuestionStage};
 
-/// The tables of all owners together have `AEP_BUFFER_BYTES` divided by this.
-const BUFFER_SHARE: usize = 32;
-const TABLE_BYTES_MIN: usize = 128 << 10;
 /// An event that exceeds its principal's limit divided by this is kept without its payload.
 const EVENT_SHARE: usize = 4;
 /// Maximum questions of one session, which limits the work for each of its events. Above it, the oldest is dropped.
@@ -48,6 +48,23 @@ pub(crate) struct QuestionSummary {
     pub(crate) next_ms: Option<u64>,
 }
 
+#[derive(Debug, Clone, Copy)]
+enum TablePhase {
+    /// A snapshot or `history.db` fills the table before the relay runs. No question expires meanwhile.
+    Restoring,
+    /// Events come in their order of arrival, the latest at this time of day.
+    Running { now_ms: u64 },
+}
+
+impl TablePhase {
+    fn now_ms(self) -> Option<u64> {
+        match self {
+            Self::Restoring => None,
+            Self::Running { now_ms } => Some(now_ms),
+        }
+    }
+}
+
 /// The open questions of one owner's sessions.
 #[derive(Debug)]
 pub struct QuestionTable {
@@ -55,11 +72,10 @@ pub struct QuestionTable {
     endings: RecentEndings,
     unclaimed: UnclaimedSessions,
     bytes_max: usize,
-    /// The latest known time of day. `None` while the table is restored, before the relay runs.
-    now_ms: Option<u64>,
+    phase: TablePhase,
     /// The questions that events were checked against since [`QuestionTable::take_work`].
     checks: usize,
-    loss: QuestionLoss,
+    losses: QuestionLosses,
     /// The open questions that were dropped since [`QuestionTable::take_dropped`].
     dropped: u64,
     is_changed: bool,
@@ -73,10 +89,10 @@ impl QuestionTable {
             entries: QuestionEntries::default(),
             endings: RecentEndings::default(),
             unclaimed,
-            now_ms: None,
+            phase: TablePhase::Restoring,
             checks: 0,
-            bytes_max: (limits.replay_bytes_max / BUFFER_SHARE / cores).max(TABLE_BYTES_MIN),
-            loss: QuestionLoss::default(),
+            bytes_max: limits.question_table_bytes(cores),
+            losses: QuestionLosses::default(),
             dropped: 0,
             is_changed: true,
             journal: None,
@@ -89,9 +105,9 @@ impl QuestionTable {
         EventRole::of(event) != EventRole::Other || self.entries.may_have(session)
     }
 
-    /// Sets the time of day for the events that follow.
+    /// Sets the time of day for the events that follow, which ends a restore.
     pub(crate) fn note_time(&mut self, now_ms: u64) {
-        self.now_ms = Some(now_ms);
+        self.phase = TablePhase::Running { now_ms };
     }
 
     /// Returns the work of applying events since the last call, counted in events.
@@ -102,7 +118,7 @@ impl QuestionTable {
 
     /// Applies an event that the principal with the key `publisher` has published.
     pub(crate) fn apply(&mut self, event: &Event<'_>, arrival: u64, publisher: u64) {
-        let is_update = self.apply_to_open(event, true);
+        let is_update = self.apply_to_open(event, arrival, true);
         if EventRole::of(event) != EventRole::Request {
             return;
         }
@@ -128,7 +144,7 @@ impl QuestionTable {
     ///
     /// `is_new` is false if the event is applied again, to only those questions that it has left open. A tool call that
     /// closes one of several questions then closes none.
-    pub(crate) fn apply_to_open(&mut self, event: &Event<'_>, is_new: bool) -> bool {
+    pub(crate) fn apply_to_open(&mut self, event: &Event<'_>, event_arrival: u64, is_new: bool) -> bool {
         let Some(session) = event.session().filter(|_| event.position().is_some()) else { return false };
         let role = EventRole::of(event);
         let is_for_terminal = rules::is_for_terminal(event);
@@ -151,8 +167,11 @@ impl QuestionTable {
                 }
             }
         }
-        if !candidates.is_empty() && self.endings.spend_call(event) && is_new {
-            self.close_likeliest(&candidates, event);
+        if let Some(&question) = candidates.first() {
+            self.record(QuestionChange::CallApplied { question, call: event_arrival });
+            if self.endings.spend_call(event) && is_new {
+                self.close_likeliest(&candidates, event);
+            }
         }
         is_update
     }
@@ -195,8 +214,11 @@ impl QuestionTable {
         let own = self.entries.bytes_of(publisher);
         let others = self.entries.bytes() - own;
         let left = self.bytes_max.saturating_sub(others);
-        // A restore does not repeat the order in which the principals asked. Any of them may have been the first.
-        own.max(if self.now_ms.is_some() { left / 2 } else { left.min(self.bytes_max / 2) })
+        own.max(match self.phase {
+            // A restore does not repeat the order in which the principals asked. Any of them may have been the first.
+            TablePhase::Restoring => left.min(self.bytes_max / 2),
+            TablePhase::Running { .. } => left / 2,
+        })
     }
 
     /// Returns the first unused number from `arrival` on. In an old snapshot, different owners used the same numbers.
@@ -215,22 +237,23 @@ impl QuestionTable {
             self.evict(arrival);
         }
         while self.entries.bytes_of(publisher) > limit
-            && let Some(next) = self.entries.first_to_drop(publisher, self.now_ms.unwrap_or(0))
+            && let Some(next) = self.entries.first_to_drop(publisher, self.phase.now_ms().unwrap_or(0))
         {
             self.evict(next);
         }
     }
 
     fn has_expired(&self, question: &Question) -> bool {
-        self.now_ms.is_some_and(|now_ms| question.has_expired(now_ms))
+        self.phase.now_ms().is_some_and(|now_ms| question.has_expired(now_ms))
     }
 
     /// Drops a question for lack of capacity.
     fn evict(&mut self, arrival: u64) {
         if let Some(question) = self.entries.all().get(&arrival).filter(|question| !self.has_expired(question)) {
-            self.restore_loss(QuestionLoss { arrival, until_ms: question.missed_until(self.now_ms) });
+            let loss = QuestionLoss { arrival, until_ms: question.missed_until(self.phase.now_ms()) };
+            self.losses.add(question.publisher, question.request().session().unwrap_or_default(), loss);
             self.dropped += 1;
-            self.record(QuestionChange::Lost(self.loss));
+            self.record(QuestionChange::Lost(loss));
         }
         self.close(arrival);
     }
@@ -254,9 +277,7 @@ impl QuestionTable {
     /// Closes the questions up to an arrival number, which the store has removed.
     pub(crate) fn close_until(&mut self, arrival: u64) {
         self.close_all(self.entries.all().range(..=arrival).map(|(arrival, _)| *arrival).collect());
-        if self.loss.arrival <= arrival {
-            self.loss = QuestionLoss::default();
-        }
+        self.losses.retain(|loss| loss.arrival > arrival);
     }
 
     /// Forgets a session. Returns whether it had questions.
@@ -287,20 +308,23 @@ impl QuestionTable {
         self.entries.of_session(session).any(|(_, open)| open.stage == QuestionStage::Moved)
     }
 
-    /// Returns whether a question that the table has dropped may still be open.
-    pub(crate) fn is_incomplete(&self, now_ms: u64) -> bool {
-        self.loss.until_ms > now_ms
+    /// Returns until when the table may lack an open question that a client with these grants could read.
+    pub(crate) fn incomplete_until(&self, grants: Option<&GrantList>) -> u64 {
+        self.losses.within(grants).until_ms
     }
 
-    /// Adds a loss to the one that [`QuestionTable::is_incomplete`] reports.
-    pub(crate) fn restore_loss(&mut self, loss: QuestionLoss) {
-        self.loss.arrival = self.loss.arrival.max(loss.arrival);
-        self.loss.until_ms = self.loss.until_ms.max(loss.until_ms);
+    /// Records a loss of questions whose sessions are unknown.
+    pub(crate) fn add_loss(&mut self, loss: QuestionLoss) {
+        self.losses.add_anywhere(loss);
+        self.is_changed = true;
     }
 
     /// Removes the questions that expired long ago, and summarizes the others.
     pub(crate) fn sweep(&mut self, now_ms: u64) -> QuestionSummary {
-        self.loss.until_ms = self.loss.until_ms.min(now_ms + LOSS_MS);
+        self.losses.retain(|loss| {
+            loss.until_ms = loss.until_ms.min(now_ms + LOSS_MS);
+            loss.until_ms > now_ms
+        });
         self.entries.mark_expired(now_ms);
         let mut summary = QuestionSummary::default();
         let mut over = Vec::new();

@@ -45,7 +45,7 @@ impl SavedQuestions {
     ) {
         for table in tables.iter_mut() {
             table.close_until(u64::MAX);
-            table.restore_loss(QuestionLoss { arrival: self.lost_arrival, until_ms: self.lost_until_ms });
+            table.add_loss(QuestionLoss { arrival: self.lost_arrival, until_ms: self.lost_until_ms });
         }
         for saved in &self.open {
             let Some(question) = saved.parse(parser) else { continue };
@@ -83,6 +83,8 @@ impl QuestionTable {
             let events = question.events.events().map(|event| event.raw_text().to_owned()).collect();
             SavedQuestion { arrival: *arrival, events, stage, publisher, client, deadline_ms, is_truncated }
         });
-        SavedQuestions { open: open.collect(), lost_arrival: self.loss.arrival, lost_until_ms: self.loss.until_ms }
+        // The sessions' names are left out, so that none outlasts an erasure in a file.
+        let loss = self.losses.within(None);
+        SavedQuestions { open: open.collect(), lost_arrival: loss.arrival, lost_until_ms: loss.until_ms }
     }
 }

@@ -47,6 +47,10 @@ impl Fixture {
         open.map(|question| question.events.events().map(|event| event.id()).collect::<Vec<_>>().join(" ")).collect()
     }
 
+    fn is_incomplete(&self, now_ms: u64) -> bool {
+        self.table.incomplete_until(None) > now_ms
+    }
+
     fn count_of(&self, publisher: u64) -> usize {
         self.table.entries.all().values().filter(|question| question.publisher == publisher).count()
     }
@@ -195,17 +199,17 @@ fn an_expired_question_can_move_to_the_terminal_until_it_is_removed() {
 fn a_flood_replaces_only_its_own_principals_questions() {
     let mut fixture = Fixture::new();
     fixture.flood(1, 30);
-    assert!(!fixture.table.is_incomplete(NOW));
+    assert!(!fixture.is_incomplete(NOW));
     for flooder in 2..40 {
         fixture.flood(flooder, 200);
         assert_eq!(fixture.count_of(1), 30);
-        assert!(fixture.table.entries.bytes() <= TABLE_BYTES_MIN);
+        assert!(fixture.table.entries.bytes() <= fixture.table.bytes_max);
     }
-    assert!(fixture.count_of(2) > 0 && fixture.count_of(3) > 0 && fixture.table.is_incomplete(NOW));
+    assert!(fixture.count_of(2) > 0 && fixture.count_of(3) > 0 && fixture.is_incomplete(NOW));
     let kept: usize = (1..40).map(|publisher| fixture.count_of(publisher)).sum();
     assert_eq!(fixture.table.take_dropped() as usize, 30 + 38 * 200 - kept);
     fixture.table.close_until(u64::MAX);
-    assert_eq!((fixture.table.entries.bytes(), fixture.table.is_incomplete(NOW)), (0, false));
+    assert_eq!((fixture.table.entries.bytes(), fixture.is_incomplete(NOW)), (0, false));
 }
 
 #[test]
@@ -214,7 +218,18 @@ fn an_overflow_is_reported_until_the_dropped_questions_have_expired_or_for_a_wee
         let mut fixture = Fixture::new();
         (0..100).for_each(|number| fixture.apply(&format!("s{number}"), 0, &format!(r#"{ASK},"data":{data}"#)));
         fixture.table.sweep(NOW);
-        assert!(fixture.table.is_incomplete(until_ms - 1) && !fixture.table.is_incomplete(until_ms));
+        assert!(fixture.is_incomplete(until_ms - 1) && !fixture.is_incomplete(until_ms));
+    }
+}
+
+#[test]
+fn a_loss_is_reported_however_many_principals_have_one() {
+    let mut losses = QuestionLosses::default();
+    for number in 1..3 * losses::PRINCIPALS_MAX as u64 {
+        let loss = QuestionLoss { arrival: number, until_ms: number };
+        // These names differ in the middle of a character.
+        ["é", "è"].iter().for_each(|session| losses.add(number, session, loss));
+        assert_eq!(losses.within(None), loss);
     }
 }
 
@@ -226,7 +241,7 @@ fn a_session_keeps_its_newest_questions() {
         fixture.apply("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
     }
     assert_eq!((fixture.open().len(), &*fixture.open()[0]), (SESSION_QUESTIONS_MAX, "q1"));
-    assert!(fixture.table.is_incomplete(NOW));
+    assert!(fixture.is_incomplete(NOW));
 }
 
 #[test]
@@ -243,7 +258,7 @@ fn expired_questions_are_dropped_before_an_older_open_one() {
     let mut fixture = Fixture::with(&[ASK]);
     let expired = r#""type":"attention.requested","data":{"expires_at":"2025-01-01T00:00:00Z"}"#;
     (0..300).for_each(|number| fixture.apply(&format!("s{number}"), 0, expired));
-    assert_eq!((fixture.open(), fixture.table.is_incomplete(NOW)), (vec!["q".to_owned()], false));
+    assert_eq!((fixture.open(), fixture.is_incomplete(NOW)), (vec!["q".to_owned()], false));
 }
 
 #[test]
@@ -253,7 +268,7 @@ fn a_restore_keeps_what_the_principals_held_in_any_order() {
     fixture.flood(2, 200);
     let counts = [1, 2].map(|publisher| fixture.count_of(publisher));
     let mut restored = Fixture::new();
-    restored.table.now_ms = None;
+    restored.table.phase = TablePhase::Restoring;
     restored.arrival = 100;
     restored.flood(2, counts[1]);
     restored.flood(1, counts[0]);

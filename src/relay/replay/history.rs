@@ -10,11 +10,10 @@ use super::store::{
 use super::visibility::{excludes_type, may_know, reveals};
 use super::writer::ReplayPageWriter;
 use crate::relay::buffer::Marks;
-use crate::relay::capture::{self, Lowered};
 use crate::relay::event::Capture;
 use crate::relay::filter::Filter;
 use crate::relay::mail::history::{
-    EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary,
+    EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item, render_event,
 };
 use crate::wire::json::ObjectWriter;
 
@@ -72,21 +71,7 @@ impl HistoryReading<'_, '_> {
     fn render(&mut self, raw: &[u8]) -> Vec<u8> {
         self.work.charge(raw.len());
         let Ok(event) = self.work.parser().parse(raw) else { return b"null".to_vec() };
-        let mut lowered = Vec::new();
-        match capture::lower(&event, self.selection.filter.ceiling(&event, self.ceiling), &mut lowered) {
-            Lowered::Unchanged => raw.to_vec(),
-            Lowered::Rewritten(_) => lowered,
-        }
-    }
-
-    /// Adds an item if it fits in the page. Returns whether it did.
-    fn add(&mut self, rank: u64, item: Vec<u8>) -> bool {
-        self.found.has_more = !self.found.items.is_empty() && self.found.bytes + item.len() > self.bytes_max;
-        if !self.found.has_more {
-            self.found.bytes += item.len();
-            self.found.items.push((rank, item));
-        }
-        !self.found.has_more
+        render_event(&event, self.selection.filter, self.ceiling)
     }
 
     /// Continues a list of sessions. Returns whether it is finished.
@@ -115,7 +100,7 @@ impl HistoryReading<'_, '_> {
                 entry.number("events", summary.count);
                 entry.raw("first", &self.render(&summary.first));
                 entry.raw("latest", &self.render(&summary.latest));
-                if !self.add(*rank, entry.finish()) {
+                if !add_item(self.found, *rank, entry.finish(), self.bytes_max) {
                     return Ok(true);
                 }
             }
@@ -168,7 +153,7 @@ impl HistoryReading<'_, '_> {
                 }
                 if let Some(raw) = self.matching(item) {
                     let rendered = self.render(raw);
-                    if !self.add(0, rendered) {
+                    if !add_item(self.found, 0, rendered, self.bytes_max) {
                         return false;
                     }
                     listing.oldest_item = Some(item.key());

@@ -22,12 +22,29 @@ pub(crate) struct QuestionLoss {
     pub(crate) until_ms: u64,
 }
 
+impl QuestionLoss {
+    /// Returns the loss of questions up to an arrival number, whose deadlines are unknown.
+    pub(crate) fn unknown(arrival: u64) -> Self {
+        Self { arrival, until_ms: u64::MAX }
+    }
+
+    pub(crate) fn merged(self, other: Self) -> Self {
+        Self { arrival: self.arrival.max(other.arrival), until_ms: self.until_ms.max(other.until_ms) }
+    }
+}
+
 /// A change to the list. A question is identified by its request's arrival number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum QuestionChange {
     Closed(u64),
     /// The client with this key has claimed the question's session.
     Claimed(u64, Arc<str>),
+    /// The rows of the question's session reflect the tool event with the arrival number `call`. Such an event closes
+    /// only one of several questions, so it must not be applied to the others again.
+    CallApplied {
+        question: u64,
+        call: u64,
+    },
     Lost(QuestionLoss),
 }
 
@@ -40,13 +57,15 @@ pub(crate) struct QuestionRow {
     pub(crate) placement: Placement,
     pub(crate) principal: u64,
     pub(crate) client: Option<String>,
+    /// The highest value among a session's rows is its latest [`QuestionChange::CallApplied`], or 0.
+    pub(crate) applied_call: u64,
 }
 
 impl HistoryDatabase {
     pub(super) fn insert_question(&self, session: u64, place: &EventPlace, principal: u64) -> rusqlite::Result<()> {
         let (epoch, seq) = place.placement;
         let values = [place.arrival.cast_signed(), session.cast_signed(), epoch, seq, principal.cast_signed()];
-        let insert = "INSERT OR IGNORE INTO question VALUES (?1, ?2, ?3, ?4, ?5, NULL)";
+        let insert = "INSERT OR IGNORE INTO question VALUES (?1, ?2, ?3, ?4, ?5, NULL, 0)";
         self.connection.prepare_cached(insert)?.execute(values).map(drop)
     }
 
@@ -73,8 +92,8 @@ impl HistoryDatabase {
     }
 
     pub(crate) fn question_rows(&self) -> HistoryResult<Vec<QuestionRow>> {
-        let mut select =
-            self.connection.prepare("SELECT arrival, session, epoch, seq, principal, client FROM question")?;
+        let select = "SELECT arrival, session, epoch, seq, principal, client, applied_call FROM question";
+        let mut select = self.connection.prepare(select)?;
         let rows = select.query_map([], |row| {
             Ok(QuestionRow {
                 arrival: unsigned(row, 0)?,
@@ -82,6 +101,7 @@ impl HistoryDatabase {
                 placement: (row.get(2)?, row.get(3)?),
                 principal: unsigned(row, 4)?,
                 client: row.get(5)?,
+                applied_call: unsigned(row, 6)?,
             })
         })?;
         Ok(rows.collect::<rusqlite::Result<_>>()?)
@@ -106,9 +126,13 @@ impl HistoryDatabase {
                 let update = "UPDATE question SET client = ?2 WHERE arrival = ?1";
                 self.connection.prepare_cached(update)?.execute(params![arrival.cast_signed(), &**client])?;
             }
+            QuestionChange::CallApplied { question, call } => {
+                let update = "UPDATE question SET applied_call = ?2 WHERE arrival = ?1 AND applied_call < ?2";
+                self.connection.prepare_cached(update)?.execute([question.cast_signed(), call.cast_signed()])?;
+            }
             QuestionChange::Lost(loss) => {
-                let earlier = self.question_loss()?;
-                let values = [loss.arrival.max(earlier.arrival), loss.until_ms.max(earlier.until_ms)].map(clamped);
+                let loss = loss.merged(self.question_loss()?);
+                let values = [loss.arrival, loss.until_ms].map(clamped);
                 let update = "UPDATE question_state SET lost_arrival = ?1, lost_until_ms = ?2";
                 self.connection.prepare_cached(update)?.execute(values)?;
             }

@@ -151,6 +151,7 @@ const ERASED_OWNERS: &str = "
 ";
 
 /// `questions.rs` describes these tables. `is_listed` is 0 until the requests of earlier versions have their rows.
+/// `applied_call` describes a session, so a deleted row passes it on to another row of that session.
 const QUESTIONS: &str = "
     CREATE TABLE question (
         arrival INTEGER PRIMARY KEY,
@@ -158,8 +159,14 @@ const QUESTIONS: &str = "
         epoch INTEGER NOT NULL,
         seq INTEGER NOT NULL,
         principal INTEGER NOT NULL,
-        client TEXT
+        client TEXT,
+        applied_call INTEGER NOT NULL
     ) STRICT;
+    CREATE INDEX question_by_session ON question (session);
+    CREATE TRIGGER keep_applied_call AFTER DELETE ON question WHEN old.applied_call > 0 BEGIN
+        UPDATE question SET applied_call = max(applied_call, old.applied_call)
+        WHERE arrival = (SELECT min(arrival) FROM question WHERE session = old.session);
+    END;
     CREATE TABLE question_state (
         is_listed INTEGER NOT NULL,
         lost_arrival INTEGER NOT NULL,

@@ -1,0 +1,54 @@
+//! Remembers that questions were dropped, and roughly in which sessions, so that only their readers are warned.
+
+use std::collections::BTreeMap;
+
+use crate::relay::filter::grants::GrantList;
+use crate::store::history::QuestionLoss;
+
+/// The losses of further principals count as losses in any session.
+pub(super) const PRINCIPALS_MAX: usize = 64;
+/// Only this much of a session's name is kept.
+const PREFIX_BYTES_MAX: usize = 128;
+
+#[derive(Debug)]
+struct PrefixLoss {
+    /// The names of all affected sessions begin with this.
+    prefix: String,
+    loss: QuestionLoss,
+}
+
+/// The losses by the key of the principal that asked. `None` holds those that may be in any session.
+#[derive(Debug, Default)]
+pub(super) struct QuestionLosses(BTreeMap<Option<u64>, PrefixLoss>);
+
+impl QuestionLosses {
+    pub(super) fn add(&mut self, publisher: u64, session: &str, loss: QuestionLoss) {
+        if self.0.len() >= PRINCIPALS_MAX && !self.0.contains_key(&Some(publisher)) {
+            return self.add_anywhere(loss);
+        }
+        self.widen(Some(publisher), &session[..session.floor_char_boundary(PREFIX_BYTES_MAX)], loss);
+    }
+
+    pub(super) fn add_anywhere(&mut self, loss: QuestionLoss) {
+        self.widen(None, "", loss);
+    }
+
+    fn widen(&mut self, key: Option<u64>, name: &str, loss: QuestionLoss) {
+        let known = self.0.entry(key).or_insert_with(|| PrefixLoss { prefix: name.to_owned(), loss });
+        known.loss = known.loss.merged(loss);
+        while !name.starts_with(&known.prefix) {
+            known.prefix.pop();
+        }
+    }
+
+    /// Returns the losses in the sessions that these grants may cover, or in all sessions.
+    pub(super) fn within(&self, grants: Option<&GrantList>) -> QuestionLoss {
+        let readable = self.0.values().filter(|known| grants.is_none_or(|grants| grants.admits_prefix(&known.prefix)));
+        readable.map(|known| known.loss).fold(QuestionLoss::default(), QuestionLoss::merged)
+    }
+
+    /// Removes the losses for which `keep` returns false.
+    pub(super) fn retain(&mut self, keep: impl Fn(&mut QuestionLoss) -> bool) {
+        self.0.retain(|_, known| keep(&mut known.loss));
+    }
+}
