@@ -2,7 +2,7 @@
 """Measure what it costs to find the open questions among many sessions.
 
 The input has 5,000 sessions of a dozen events. Each asks a question. 50 of them, evenly spread from the oldest to the
-newest, then wait. The others close theirs, with each kind of closing event in turn.
+newest, then wait. The others close theirs, with five kinds of closing event in turn.
 
 The first table gives the open questions that GET /questions lists and the bytes of its pages, on each store. A relay
 with a history and one in a cluster are asked again after a crash. The last row is for the watch page in Chromium, whose

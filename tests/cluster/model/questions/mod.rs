@@ -19,7 +19,7 @@ use super::script::FIRST_SHAPE;
 use super::store::{Deployment, Store};
 use crate::large_events;
 use crate::random::setting;
-use crate::support::{DEADLINE, Relay};
+use crate::support::{DEADLINE, Relay, wait_until};
 use reference::{Model, text};
 use script::{Operation, Query, Script};
 
@@ -134,7 +134,11 @@ impl Run {
         let mut page = everything_of(None).page(&self.deployment.relay, "/questions", &[]);
         let mut expected = self.all_items();
         if page["incomplete"].take() == true {
+            let open = expected.len();
             expected.retain(|item| page["questions"].as_array().unwrap().contains(item));
+            let missing = (open - expected.len()).max(1) as u64;
+            let dropped = || self.deployment.relay.metric("questions_dropped", "");
+            wait_until("every missing question is counted as dropped", || dropped() >= missing);
         }
         check_page(&page, &expected)
     }

@@ -158,7 +158,7 @@ fn unnamed_question_of(open: &[Question<'_>], call: &Value) -> Option<usize> {
     let rank = |question: &&Question<'_>| {
         let prompt = format!("{}\n", text(&question.request["data"], "prompt"));
         let quotation = quotations.iter().position(|quotation| !command.is_empty() && prompt.contains(quotation));
-        let is_of_other_tool = quotation.is_none() && question.request["subject"] != call["subject"];
+        let is_of_other_tool = question.request["subject"] != call["subject"];
         (quotation.unwrap_or(quotations.len()), is_of_other_tool, position(question.updates[0]))
     };
     let unnamed = open.iter().filter(|question| question.is_passed_by(call) && question.request["cause"].is_null());
