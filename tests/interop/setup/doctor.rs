@@ -102,7 +102,7 @@ fn doctor_tests_the_running_notifier_with_its_own_environment_and_destination() 
     assert!(!succeeded(user.machine.run(&["questions", &user.machine.port_flag()])).contains("doctor"));
 
     // Without a request of `doctor`, its event sends nothing.
-    user.publish("aep-relay-doctor-notify", "session.ended");
+    user.publish("notify-aep-relay-doctor-aep-relay", "session.ended");
     user.publish("work", "run.failed");
     user.destination.expect("1 run failed");
 
@@ -124,6 +124,14 @@ fn doctor_tests_a_notifier_with_filters_and_names_what_they_leave_out() {
     let _notifier = user.start_notifier();
     let checked = succeeded(user.doctor());
     user.destination.expect("Test notification");
+    // The watch page hides a session whose name ends like this.
+    let events =
+        succeeded(user.machine.run(&["tail", &user.machine.port_flag(), "--from=all", "--no-follow", "--json"]));
+    assert!(events.contains("notify-"), "{events}");
+    for event in events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
+        let ending = format!("aep-relay-doctor-{}", event["agent"].as_str().unwrap());
+        assert!(event["session"].as_str().unwrap().ends_with(&ending), "{event}");
+    }
     for note in ["--agent leaves out qwen-code", "--session leaves out", "--after delays each question by 50m"] {
         assert!(checked.contains(note), "{checked}");
     }

@@ -119,5 +119,11 @@ fn setup_guards_the_commands_of_an_earlier_release_except_those_that_codex_trust
     for ((agent, path), guarded) in SETTINGS.iter().zip(&earlier) {
         assert_eq!(&machine.read(path), if *agent == "codex" { &codex } else { guarded });
     }
+    // Codex's hash also covers these members, which must stay as 0.4.0 wrote them.
+    let status = format!("Waiting for an answer on http://{}/, or press a key to answer here", machine.address);
+    assert!(
+        codex.contains(&format!(r#"--wait-while-away", "timeout": 86406, "statusMessage": "{status}" }}"#)),
+        "{codex}"
+    );
     assert!(printed.contains("codex keeps its hooks' flags") && !printed.contains("trust the hooks"), "{printed}");
 }

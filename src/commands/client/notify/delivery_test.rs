@@ -1,6 +1,6 @@
 //! Lets `doctor` test a running notifier, from the relay to the destination.
 //!
-//! `doctor` creates a file beside the notifier's state, and publishes an event in [`TEST_SESSION`]. The notifier sends a
+//! `doctor` creates a file beside the notifier's state, and publishes an event in a test session. The notifier sends a
 //! test message and notes its progress in that file. An event alone does nothing, so other publishers cannot ring the
 //! phone with one, and other notifiers of the relay stay silent.
 
@@ -17,7 +17,9 @@ use crate::commands::client::notice;
 use crate::commands::client::user_files::{read_text, replace};
 use crate::ops::config::{NotifyCommand, SecretSource};
 
-pub(in crate::commands::client) const TEST_SESSION: &str = "aep-relay-doctor-notify";
+/// An agent's name completes the test session's name, which the watch page then hides. The first word keeps it apart
+/// from the session in which `doctor` runs that agent's hooks.
+pub(in crate::commands::client) const TEST_SESSION_PREFIX: &str = "notify-aep-relay-doctor-";
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::commands::client) enum DeliveryStage {
@@ -81,7 +83,7 @@ impl DeliveryTestFile {
 
     /// Returns whether `event` begins a test that `doctor` has requested.
     pub(super) fn receive(&self, event: &str) -> bool {
-        if EventAttributes::read(event).session != TEST_SESSION {
+        if !EventAttributes::read(event).session.starts_with(TEST_SESSION_PREFIX) {
             return false;
         }
         let Some(request) = self.read().filter(|record| record.stage == DeliveryStage::Requested) else { return false };

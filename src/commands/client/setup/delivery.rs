@@ -7,7 +7,7 @@ use super::SetupResult;
 use crate::commands::client::attributes::EventPosition;
 use crate::commands::client::compose;
 use crate::commands::client::link::RelayLink;
-use crate::commands::client::notify::delivery_test::{DeliveryStage, DeliveryTestFile, TEST_SESSION, send_test};
+use crate::commands::client::notify::delivery_test::{DeliveryStage, DeliveryTestFile, TEST_SESSION_PREFIX, send_test};
 use crate::ops::auth::Token;
 use crate::ops::clock::now_ms;
 use crate::ops::config::NotifyCommand;
@@ -74,10 +74,17 @@ fn wait_while(file: &DeliveryTestFile, stage: &DeliveryStage, timeout: Duration)
 
 /// Returns an event that passes the notifier's filter, and leaves neither a question nor a running session behind.
 fn test_event(command: &NotifyCommand) -> SetupResult<String> {
-    let agent = accepted(command, "agent").and_then(<[String]>::first).map_or("notify", String::as_str);
-    let (_, event) = compose::begin("session.ended", agent);
+    let (_, event) = compose::begin("session.ended", test_agent(command));
     let position = EventPosition { epoch: now_ms(), seq: 0 };
-    compose::finish(event, &[("session", TEST_SESSION.to_owned())], Some(position), Some(r#"{"reason":"normal"}"#))
+    compose::finish(event, &[("session", test_session(command))], Some(position), Some(r#"{"reason":"normal"}"#))
+}
+
+fn test_agent(command: &NotifyCommand) -> &str {
+    accepted(command, "agent").and_then(<[String]>::first).map_or("aep-relay", String::as_str)
+}
+
+pub(super) fn test_session(command: &NotifyCommand) -> String {
+    format!("{TEST_SESSION_PREFIX}{}", test_agent(command))
 }
 
 /// Returns the values of `attribute` that the notifier is limited to.

@@ -3,9 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use super::{SetupResult, relay_config};
+use super::{SetupResult, delivery, notifier, relay_config};
 use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::client::notify::delivery_test::TEST_SESSION;
 use crate::commands::client::user_files::{path_text, shell_line};
 
 pub(super) const RELAY: &str = "aep-relay";
@@ -98,17 +97,20 @@ pub(super) fn notify_arguments(
     installation: &Installation,
     choices: &SetupChoices,
     destination: &str,
-) -> io::Result<Vec<String>> {
+) -> SetupResult<Vec<String>> {
     let format = if destination.starts_with("https://hooks.slack.com/") { "slack" } else { "ntfy" };
     let (to, state) = (path_text(&installation.notify_url)?, path_text(&installation.notify_state)?);
     let url = choices.url().to_string();
     let own = ["notify", "--url", &url, "--to-file", &to, "--format", format, "--state", &state];
     let link = choices.link.iter().flat_map(|link| ["--link", link]);
     let flags = choices.notify_flags.iter().flatten().map(String::as_str);
+    let mut arguments: Vec<_> = own.into_iter().chain(link).chain(flags).map(str::to_owned).collect();
+    let command = notifier::parse(&[&["aep-relay".to_owned()], &arguments[..]].concat())?;
     // A notifier that is limited to some sessions must still see the event of a test.
-    let names_session = flags.clone().any(|word| word.split('=').next() == Some("--session"));
-    let test_session = names_session.then_some(["--session", TEST_SESSION]).into_iter().flatten();
-    Ok(own.into_iter().chain(link).chain(test_session).chain(flags).map(str::to_owned).collect())
+    if delivery::accepted(&command, "session").is_some() {
+        arguments.extend(["--session".to_owned(), delivery::test_session(&command)]);
+    }
+    Ok(arguments)
 }
 
 /// Quotes one word of a unit, in which systemd would expand `%`. It expands `$` only in a command.
