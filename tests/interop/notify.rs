@@ -74,11 +74,15 @@ pub struct Ntfy {
 impl Ntfy {
     pub fn start(address: SocketAddr) -> Self {
         let config = scratch("ntfy.yml");
-        fs::write(
-            &config,
-            format!("listen-http: \"{address}\"\nlog-level: error\nvisitor-request-limit-burst: 100000\n"),
-        )
-        .unwrap();
+        let settings = json!({
+            "listen-http": address.to_string(),
+            "log-level": "error",
+            "visitor-request-limit-burst": 100_000,
+            // With its cache in memory, ntfy answers 500 if a poll and a message come at the same time.
+            "cache-file": scratch("ntfy.db"),
+            "cache-startup-queries": "pragma journal_mode = WAL; pragma busy_timeout = 15000;",
+        });
+        fs::write(&config, settings.to_string()).unwrap();
         let mut command = Command::new(require::program("ntfy"));
         let server = Program::start(command.env_clear().args(["serve", "--config"]).arg(config));
         wait_until("ntfy listens", || TcpStream::connect(address).is_ok());

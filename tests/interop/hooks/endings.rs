@@ -66,11 +66,11 @@ fn a_session_in_the_daemon_of_codex_ends_only_if_it_asks_and_no_terminal_is_left
     daemon.run(&json!({"hook_event_name": "SessionStart", "session_id": "idle"}));
     daemon.run(&prompt("s"));
     daemon.start_hook(&permission("ls"), "--wait=0s").finish();
-    // `codex resume` runs no hook.
+    // `codex resume` runs no hook. Opening its terminal counts as a reaction to the question.
     let resumed = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     drop(first);
     thread::sleep(MONITOR_TIME);
-    assert_eq!(types_of(&setup, "s"), "run.started attention.requested");
+    assert!(!types_of(&setup, "s").contains("session.ended"));
     drop(resumed);
     wait_until("the session has ended", || types_of(&setup, "s").ends_with("session.ended"));
     assert_eq!(types_of(&setup, "idle"), "session.started");
