@@ -47,13 +47,21 @@ fn an_edit_shows_its_identifiers_and_says_whether_its_masked_values_differ() {
     for (path, old, new, warning) in [
         ("routes.js", "auth: requireAdmin", "auth: allowAnyone", None),
         ("routes.ts", "token: userToken", "token: adminToken", None),
+        ("views.py", "user.password = hash_password(raw)", "user.password = raw", None),
+        ("user.rb", "self.password = digest", "self.password = raw", None),
+        ("user.go", "user.Password = hashed", "user.Password = form.Raw", None),
+        ("app.ini", "user.password = old", "user.password = raw", Some(&*different)),
+        ("views.py", "user.password = 'old'", "user.password = 'raw'", Some(&*different)),
         ("app.yml", "token: userToken", "token: adminToken", Some(&*different)),
         ("app.yml", "password: hunter2\nport: 1", "password: hunter2\nport: 2", Some(&*same)),
     ] {
         let edit = json!({"file_path": path, "old_string": old, "new_string": new});
         let edits = json!({"file_path": path, "edits": [{"old_string": old, "new_string": new}]});
-        for arguments in [edit, edits] {
-            let data = asked(&setup, &request("Edit", &arguments), &[]);
+        let write = json!({"file_path": path, "content": format!("{old}\n{new}")});
+        let hunk = format!("-{}\n+{}", old.replace('\n', "\n-"), new.replace('\n', "\n+"));
+        let patch = json!({"command": format!("*** Begin Patch\n*** Update File: {path}\n@@\n{hunk}\n*** End Patch")});
+        for (tool, arguments) in [("Edit", edit), ("MultiEdit", edits), ("Write", write), ("apply_patch", patch)] {
+            let data = asked(&setup, &request(tool, &arguments), &[]);
             let shown = [old, new].map(|text| data["prompt"].as_str().unwrap().contains(text.lines().next().unwrap()));
             assert_eq!((shown, warning_of(&data)), ([warning.is_none(); 2], warning), "{data}");
             assert_eq!(command_of(&data), None);

@@ -6,17 +6,19 @@
 use std::ops::Range;
 
 use super::findings::{MaskedParts, run_length};
-use super::names::is_password_name;
+use super::names::{is_explicit_name, is_password_name};
 use super::shell::{ShellRole, is_among, quoted_length};
 
-/// The extensions of [`SourceLanguage::LikeC`]. Languages with here-documents are left out.
-const LIKE_C_EXTENSIONS: &str = "c cc cjs cpp cs cts dart go h hpp java js jsx kt mjs mts scala swift ts tsx";
+/// The extensions of [`SourceLanguage::LikeC`].
+const LIKE_C_EXTENSIONS: &str = "c cc cjs cpp cs cts cxx dart go h hh hpp java js jsx kt mjs mts scala swift ts tsx";
 /// The starts of the lines that name a file in a patch of Codex or in a unified diff.
 const FILE_HEADERS: [&str; 4] = ["*** Add File: ", "*** Update File: ", "*** Move to: ", "+++ "];
 /// Text that shows a line to be code rather than a setting.
 const CODE_MARKS: [&str; 9] = ["(", ")", "{", "}", "self.", "this.", "const ", "let ", "var "];
 /// Keywords of the statements whose colon starts a block.
 const BLOCK_KEYWORDS: &str = "case class def elif except for if while with";
+/// The words and operators that may stand between the names in an expression.
+const CONNECTIVES: &str = "and as await else if in is not or unless + - * / % ? : ?: ?? || && == != === !==";
 /// Types and constants that may end a line such as `password: str`.
 const BUILT_INS: &str = "False None True undefined Optional SecretStr String bool boolean bytes str string";
 
@@ -24,7 +26,9 @@ const BUILT_INS: &str = "False None True undefined Optional SecretStr String boo
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands::client::hook) enum SourceLanguage {
     LikeC,
+    Php,
     Python,
+    Ruby,
     Rust,
 }
 
@@ -32,6 +36,8 @@ impl SourceLanguage {
     pub(super) fn of_file(path: &str) -> Option<Self> {
         match path.rsplit_once('.')?.1 {
             "py" | "pyi" => Some(Self::Python),
+            "php" => Some(Self::Php),
+            "rb" => Some(Self::Ruby),
             "rs" => Some(Self::Rust),
             extension => is_among(extension, LIKE_C_EXTENSIONS).then_some(Self::LikeC),
         }
@@ -43,9 +49,20 @@ impl SourceLanguage {
             Some(LiteralSyntax { opener, closer, has_escapes, is_multiline })
         };
         match (self, &bytes[at..]) {
-            (Self::Python, [b'#', ..]) => literal(1, "\n", false, false),
-            (Self::LikeC | Self::Rust, [b'/', b'/', ..]) => literal(2, "\n", false, false),
-            (Self::LikeC | Self::Rust, [b'/', b'*', ..]) => literal(2, "*/", false, true),
+            (Self::Php | Self::Python | Self::Ruby, [b'#', ..]) => literal(1, "\n", false, false),
+            (Self::LikeC | Self::Php | Self::Rust, [b'/', b'/', ..]) => literal(2, "\n", false, false),
+            (Self::LikeC | Self::Php | Self::Rust, [b'/', b'*', ..]) => literal(2, "*/", false, true),
+            // A here-document, or any other text with a custom delimiter, counts as a string that does not end.
+            (Self::Php, [b'<', b'<', b'<', ..] | [b'?', b'>', ..])
+            | (
+                Self::Ruby,
+                [b'<', b'<', b'~' | b'-' | b'"' | b'\'' | b'A'..=b'Z', ..]
+                | [b'%', b'q' | b'Q' | b'w' | b'W' | b'(' | b'[' | b'{', ..]
+                | [b'=', b'b', b'e', b'g', b'i', b'n', ..]
+                | [b'_', b'_', b'E', b'N', b'D', b'_', b'_', ..],
+            ) => literal(2, "\0", false, true),
+            (Self::Php | Self::Ruby, [b'"', ..]) => literal(1, "\"", true, true),
+            (Self::Php | Self::Ruby, [b'\'', ..]) => literal(1, "'", true, true),
             (Self::Rust, [b'r', b'#', b'#', b'#', ..]) => literal(4, "\"###", false, true),
             (Self::Rust, [b'r', b'#', b'#', b'"', ..]) => literal(4, "\"##", false, true),
             (Self::Rust, [b'r', b'#', b'"', ..]) => literal(3, "\"#", false, true),
@@ -119,6 +136,8 @@ struct LiteralSyntax {
 #[derive(Default)]
 pub(super) struct SourceCode {
     is_code: Vec<bool>,
+    /// Whether the text has a line such as `[database]`. Assignments may then be an INI file within a string.
+    has_ini_section: bool,
 }
 
 impl SourceCode {
@@ -130,7 +149,8 @@ impl SourceCode {
         for (section, language) in sections {
             language.mark_code(&text[section.clone()], &mut is_code[section]);
         }
-        Self { is_code }
+        let has_ini_section = !is_code.is_empty() && text.lines().any(is_ini_section);
+        Self { is_code, has_ini_section }
     }
 
     /// Returns whether the colon at `at` ends a statement such as `if not token:`, so that code follows it.
@@ -147,8 +167,12 @@ impl SourceCode {
         let before = parts.line_before(value.start);
         let is_chosen = may_be_chosen_password(before)?;
         let is_plain_name = run_length(&parts.text()[value.clone()], "_.") == value.len() && before.ends_with(' ');
-        let may_be_setting = !has_code_marks(before, parts.line_after(value.start));
-        if may_be_setting && (is_chosen || !is_plain_name) {
+        let after = parts.line_after(value.start);
+        let may_be_setting = !has_code_marks(before, after);
+        // YAML, headers and environment files do not write ` = `.
+        let is_assignment = [" = ", " := ", " += "].iter().any(|operator| before.ends_with(operator));
+        let is_statement = if is_assignment { !self.has_ini_section && is_expression(after) } else { is_member(after) };
+        if may_be_setting && !is_statement && (is_chosen || !is_plain_name) {
             return None;
         }
         let (mut literals, mut start) = (Vec::new(), value.start);
@@ -228,6 +252,40 @@ fn has_code_marks(before: &str, after: &str) -> bool {
         || is_among(&after[..run_length(after, "_")], BUILT_INS)
 }
 
+fn is_ini_section(line: &str) -> bool {
+    let name = line.trim_matches([' ', '\t', '+', '-']).strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    // An attribute of C#, such as `[Required]`, starts with a capital.
+    name.is_some_and(|name| name.starts_with(char::is_lowercase) && run_length(name, "_.- ") == name.len())
+}
+
+/// Returns the words of a line before its comment.
+fn code_words(line: &str) -> impl Iterator<Item = &str> {
+    line.split_ascii_whitespace().take_while(|word| !word.starts_with('#') && !word.starts_with("//"))
+}
+
+/// Returns whether a word is a variable or one of its members, as in `raw`, `@raw` or `form?.fields.raw`.
+fn is_variable(word: &str) -> bool {
+    let path = word.trim_start_matches(['@', '&', '*', '!']).replace("?.", ".").replace("->", ".").replace("::", ".");
+    path.split('.').all(|name| !name.is_empty() && run_length(name, "_") == name.len())
+}
+
+/// Returns whether a line consists of variables and strings joined by operators, unlike a passphrase.
+fn is_expression(line: &str) -> bool {
+    let mut follows_operand = false;
+    code_words(line).all(|word| {
+        let is_operand = !is_among(word, CONNECTIVES);
+        let is_second_operand = std::mem::replace(&mut follows_operand, is_operand) && is_operand;
+        let is_element = word.ends_with(']') && word.split_once('[').is_some_and(|(name, _)| is_variable(name));
+        !is_operand || (!is_second_operand && (is_variable(word) || is_element || word.starts_with(['"', '\''])))
+    })
+}
+
+/// Returns whether a line reads a secret from an object, as `request.body.password` does.
+fn is_member(line: &str) -> bool {
+    let member = code_words(line).next().and_then(|word| word.rsplit_once('.'));
+    member.is_some_and(|(_, name)| is_explicit_name(name)) && is_expression(line)
+}
+
 /// Returns whether supposed code has a number or a word that is more likely a secret than an identifier. If
 /// `is_suspect`, one digit in a word is enough.
 fn has_data(code: &str, is_suspect: bool) -> bool {
@@ -237,7 +295,11 @@ fn has_data(code: &str, is_suspect: bool) -> bool {
     if code.as_bytes().windows(3).any(joins_words) {
         return true;
     }
-    code.split(|character: char| !character.is_ascii_alphanumeric() && character != '_').any(|word| {
+    let ends_word = |character: char| !character.is_ascii_alphanumeric() && character != '_';
+    // The name of a function may have digits, as `sha256` does.
+    let is_function = |piece: &&str| piece.ends_with('(') && !piece.contains(char::is_uppercase);
+    code.split_inclusive(ends_word).filter(|piece| !is_function(piece)).any(|piece| {
+        let word = piece.trim_end_matches(ends_word);
         let digits = word.bytes().filter(u8::is_ascii_digit).count();
         let is_number = word.starts_with(|first: char| first.is_ascii_digit()) && word.len() > 1;
         let has_inner_digit =

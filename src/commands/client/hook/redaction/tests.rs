@@ -393,6 +393,8 @@ fn a_secret_that_crosses_the_length_limit_is_masked_and_nothing_follows_it() {
 
 const SCRIPT: TextKind = TextKind::Source(SourceLanguage::LikeC);
 const PYTHON: TextKind = TextKind::Source(SourceLanguage::Python);
+const PHP: TextKind = TextKind::Source(SourceLanguage::Php);
+const RUBY: TextKind = TextKind::Source(SourceLanguage::Ruby);
 const RUST: TextKind = TextKind::Source(SourceLanguage::Rust);
 
 #[test]
@@ -423,6 +425,49 @@ fn a_source_file_loses_only_its_strings_comments_and_numbers() {
         "let settings = r#\"\nname = \"db\"\ntoken: «abc»\n\"#;\nlet token = next;",
     ];
     assert_masks(RUST, None, &cases);
+}
+
+#[test]
+fn a_statement_without_punctuation_stays_visible_in_a_source_file_only() {
+    let statements = [
+        "user.password = raw",
+        "    password = raw\n    user.save",
+        "user.password = form.raw",
+        "user.password = form?.fields.raw",
+        "user.password = request->raw",
+        "user.password = raw if raw else old",
+        "user.password = raw + salt",
+        "user.password = sha256(raw) + salt",
+        "user.password = raw or form[name]",
+        "user.password = await hashed",
+        "user[\"password\"] = raw",
+        "password := raw",
+        "@password = @raw",
+        "DB_PASSWORD = fallback",
+        "client_secret = settings.secret",
+        "password: request.body.password",
+        "password=form.new_password",
+    ];
+    let secrets = [
+        "user.password = '«raw»'",
+        "user.password = raw or \"«hunter»\"",
+        "user.password = «hunter2»",
+        "password = «hunter!»",
+        "password = «pa$$word»",
+        "password = «correct horse battery»",
+        "[database]\npassword = «hunter»",
+        "db.password=«hunter»",
+        "password: «correct.horse»",
+    ];
+    for kind in [SCRIPT, PHP, PYTHON, RUBY, RUST] {
+        assert_masks(kind, Some(false), &statements);
+        assert_masks(kind, None, &secrets);
+    }
+    assert_masks(PYTHON, None, &["user.password = raw  # as typed", "text = \'\'\'\npassword = «raw»\n\'\'\'"]);
+    assert_masks(PHP, None, &["$user->password = $raw;", "$text = <<<INI\npassword = «raw»\nINI;"]);
+    let strings = ["text = <<~INI\npassword = «raw»\nINI", "%q(\npassword = «raw»\n)", "'\npassword = «raw»\n'"];
+    assert_masks(RUBY, None, &strings);
+    assert_masks(TextKind::Argument, None, &["user.password = «raw»", "password: «request.body.password»"]);
 }
 
 #[test]
@@ -496,6 +541,7 @@ proptest! {
         kind in select(vec![SCRIPT, PYTHON, RUST]),
         form in select(vec![
             "  ¶: ¤,", "f({ ¶: ¤ })", "let ¶ = ¤;", "self.¶ = ¤", "f(a, ¶=¤)", "{\"¶\": ¤}", "f(¶: &¤)",
+            "¶ = ¤", "user.¶ = ¤",
         ]),
         name in secret_name(),
         value in identifier(),
@@ -538,7 +584,7 @@ fn noise() -> impl Strategy<Value = String> {
 }
 
 fn any_kind() -> impl Strategy<Value = TextKind> {
-    select(vec![TextKind::Prose, TextKind::Argument, TextKind::Command, SCRIPT, PYTHON, RUST])
+    select(vec![TextKind::Prose, TextKind::Argument, TextKind::Command, SCRIPT, PHP, PYTHON, RUBY, RUST])
 }
 
 /// Ways to pass the secret `¤` in a command.
