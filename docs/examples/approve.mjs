@@ -23,6 +23,10 @@ let handled = new Set();
 /** @param {Request} request */
 const keyOf = ({ session, id }) => JSON.stringify([session, id]);
 
+/** Returns whether a request asks for permission and offers the option "allow". @param {Request} request */
+const offersAllow = ({ data }) =>
+  data?.kind === "permission" && Array.isArray(data.options) && data.options.some((option) => option?.id === "allow");
+
 /** Answers a request, and tries again until the agent replies or the question closes. @param {Request} request */
 async function approve(request) {
   const { id, session, subject } = request;
@@ -43,7 +47,7 @@ client.watchQuestions({
     handled = new Set(questions.map(({ event }) => keyOf(event)).filter((key) => handled.has(key)));
     for (const { event, answerable, reason } of questions) {
       if (reason === "unauthorized") console.error(`this token may not answer ${keyOf(event)}`);
-      if (!answerable || event.data?.kind !== "permission" || handled.has(keyOf(event))) continue;
+      if (!answerable || !offersAllow(event) || handled.has(keyOf(event))) continue;
       handled.add(keyOf(event));
       approve(event);
     }

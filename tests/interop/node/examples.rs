@@ -137,9 +137,13 @@ fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
 
     // The bot is killed after it has sent an answer. Its successor repeats that command.
     let mut slow = Ws::hello(&relay, "emitter", "slow");
-    let request = event("slow", 0).kind("attention.requested").text("subject", "lint");
-    slow.text(request.data(r#"{"kind":"permission","prompt":"Lint?"}"#).build());
+    for (seq, option) in [(0, "skip"), (1, "allow")] {
+        let request = event("slow", seq).id(option).kind("attention.requested").text("subject", "lint");
+        let data = json!({"kind": "permission", "prompt": "Lint?", "options": [{"id": option}]});
+        slow.text(request.data(&data.to_string()).build());
+    }
     let first = slow.json();
+    assert_eq!(first["subject"], "allow", "the bot leaves a request without that option to people");
     bot.kill();
     drop(slow);
     let waiting = ask(&relay, "while-stopped", "lint");
@@ -149,7 +153,7 @@ fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
     expect_approval(&mut bot, waiting, "while-stopped");
     let repeat = Ws::hello(&relay, "emitter", "slow").json();
     assert_eq!((&repeat["source"], &repeat["id"]), (&first["source"], &first["id"]));
-    relay.publish(&[event("slow", 1).kind("session.ended").build()]);
+    relay.publish(&[event("slow", 2).kind("session.ended").build()]);
 
     relay.kill();
     relay = relay_with_history(port, &project);
