@@ -177,6 +177,35 @@ fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() 
 
 #[test]
 #[ignore = "needs Chromium"]
+fn a_link_reads_the_open_questions_once_while_the_history_fails() {
+    let program = Chromium::find();
+    let relay = Relay::plain();
+    let mut page = Page::open(&program, &relay, "about:blank");
+    // The list of all questions takes as long as three attempts to read the history.
+    let failing = "const load = fetch;
+        let failures = 0, release;
+        const released = new Promise((resolve) => (release = resolve));
+        window.lists = 0;
+        window.fetch = async (url, options) => {
+          const { pathname, searchParams } = new URL(url, location);
+          if (pathname === '/history' && searchParams.has('session')) {
+            if (++failures === 3) release();
+            return new Response('{}', { status: 503 });
+          }
+          if (pathname === '/questions' && !searchParams.has('session')) {
+            lists++;
+            await released;
+          }
+          return load(url, options);
+        };";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": failing }));
+    page.visit(&format!("http://{}/#session=s&question=gone", relay.address()));
+    page.wait_for("#link", "live");
+    assert_eq!(page.evaluate("lists"), 1);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
 fn a_link_with_remember_signs_later_tabs_in_only_if_the_relay_accepts_its_token() {
     let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("ses+ame"));

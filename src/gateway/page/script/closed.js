@@ -33,10 +33,12 @@ async function readOutcome(client, { session, id }, signal) {
 async function recallClosed({ client, sessions, reader }, link, signal) {
   /** @type {AepEvent[] | undefined} */
   let events;
+  let isScheduled = false;
   while (!(events = await readOutcome(client, link, signal).catch((error) => (isFinal(error) ? [] : undefined)))) {
     signal.throwIfAborted();
-    // The open questions must not wait for the history.
-    if (reader && !reader.hasAll) reader.schedule();
+    // The open questions must not wait for the history. The reader repeats a failed read by itself.
+    if (!isScheduled) reader?.schedule();
+    isScheduled = true;
     await new Promise((resolve) => setTimeout(resolve, RECALL_RETRY));
   }
   const session = events.map((event) => sessions.apply(event)).at(-1);
