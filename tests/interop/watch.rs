@@ -7,6 +7,8 @@ mod demo;
 mod fields;
 mod fleet;
 mod inbox;
+#[cfg(feature = "client")]
+mod layout;
 mod links;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, reason = "the cluster suite uses the rest")]
@@ -23,6 +25,7 @@ mod questions;
 mod recordings;
 mod silent;
 mod slow_links;
+mod terminal;
 
 use std::time::SystemTime;
 

@@ -41,35 +41,40 @@ fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_
         parts
     };
     let range = |command: &str| json!({"command_range": [29, 29 + command.chars().count()]});
-    let whole = |text: &str| format!("{HEADING} — {text}");
 
     let (command, mask) = ("KEY=[REDACTED:secret] ./deploy 🚀 <b>\nls", "[REDACTED:secret]");
     assert_eq!(
         show("redacted", shell(&format!("{command} (Deploy)\nWorking directory: ~\n{WARNING}"), &range(command))),
-        json!([[WARNING], [mask], [command], [HEADING, "(Deploy)\nWorking directory: ~"], []])
+        json!([[WARNING], [mask], [command], ["(Deploy)\nWorking directory: ~"], []])
     );
     let data = json!({"prompt": "🚀 — ls; rm -r ~", "command_range": [4, 6], "respond_via": ["oob"]});
     assert_eq!(show("full", data), json!([[], [], ["ls"], ["🚀", "; rm -r ~"], []]));
 
     // The last line of a command stays in the command.
     let disguised = "ls\nWarning: ; rm -r ~";
-    assert_eq!(show("full", shell(disguised, &range(disguised))), json!([[], [], [disguised], [HEADING], []]));
+    assert_eq!(show("full", shell(disguised, &range(disguised))), json!([[], [], [disguised], [], []]));
 
     // An older hook sends no warning, and a warning about something else does not replace the page's own.
     let own = "Part of this request is masked, so you cannot see all of it.";
-    assert_eq!(show("redacted", shell(command, &json!({}))), json!([[own], [mask], [], [whole(command)], []]));
+    assert_eq!(show("redacted", shell(command, &json!({}))), json!([[own], [mask], [], [command], []]));
     assert_eq!(
         show("redacted", shell(&format!("{mask}\nWarning: slow"), &json!({}))),
-        json!([["Warning: slow", own], [mask], [], [whole(mask)], []])
+        json!([["Warning: slow", own], [mask], [], [mask], []])
     );
 
-    let undivided = json!([[], [], [], [whole("ls")], []]);
+    let undivided = json!([[], [], [], ["ls"], []]);
     assert_eq!(show("metadata", shell("ls", &range("ls"))), undivided);
     for invalid in
         [json!([29, 32]), json!([30, 29]), json!([-2, 31]), json!([29, "31"]), json!([29, 30, 31]), json!(29)]
     {
         assert_eq!(show("full", shell("ls", &json!({"command_range": invalid}))), undivided, "{invalid}");
     }
+
+    // Only the tool that the card's heading names is left out.
+    for prompt in ["Permission requested: Bashful — ls", "Permission requested: Edit — a.txt"] {
+        assert_eq!(show("full", permission(prompt)), json!([[], [], [], [prompt], []]));
+    }
+    assert_eq!(show("metadata", permission(HEADING)), json!([[], [], [], [], []]));
 
     let choices = json!([{"id": "1", "label": "SQLite\nOne <b>file"}, {"id": "2", "label": "Redis"}]);
     let field = json!({"id": "db", "type": "select", "label": "Database", "required": true, "choices": choices});
@@ -82,6 +87,60 @@ fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_
     }
     page.wait_for("#answered", "Answered: SQLite.");
     assert_eq!(page.complaints(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_card_names_the_tool_the_directory_and_the_branch_once_whatever_the_session_is_called() {
+    let program = Chromium::find();
+    let relay = Relay::plain();
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#link", "live");
+    let place = "Working directory: ~/src/api\nGit branch: hotfix";
+    let cases = [
+        (json!({"label": "api (hotfix)"}), "~/src/api (hotfix)", false),
+        (json!({"label": "api (main)"}), "~/src/api (hotfix)", false),
+        (json!({"cwd": "~/src/api"}), "~/src/api (hotfix)", false),
+        (json!({"label": "Fix the login (hotfix)"}), "Fix the login", true),
+        (json!({"label": "apiary (main)"}), "apiary (main)", true),
+    ];
+    for (number, (started, name, has_lines)) in cases.into_iter().enumerate() {
+        let session = format!("s{number}");
+        let call = json!({"tool": {"name": "Bash"}, "args": {"command": ["ls", "-l"], "env": {"A": ["b"]}}});
+        let data = shell(&format!("[\"ls\", \"-l\"]\nenv: {{A: [\"b\"]}}\n{place}"), &json!({}));
+        relay.publish(&[
+            event(&session, 0).kind("session.started").data(&started.to_string()).build(),
+            event(&session, 1).kind("tool.requested").id("call").data(&call.to_string()).build(),
+            question(&session, 2).text("subject", "Bash").text("cause", "call").data(&data.to_string()).build(),
+        ]);
+        let card = format!("document.querySelector('#questions .question:has([href$={session}])')");
+        page.wait(name, &format!("{card}.querySelector('a').textContent === '{name}'"));
+        let text = page.evaluate(&format!("{card}.innerText"));
+        let text = text.as_str().unwrap();
+        for part in ["Bash", "-l", "~/src/api", "hotfix"] {
+            assert_eq!(text.matches(part).count(), 1, "{part} in {text}");
+        }
+        assert_eq!(text.contains("Working directory"), has_lines, "{text}");
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_sessions_of_doctor_are_neither_listed_nor_counted() {
+    let program = Chromium::find();
+    let relay = Relay::plain();
+    let start = |session: &str| event(session, 0).kind("session.started").agent("codex").build();
+    relay.publish(&[start("aep-relay-doctor-codex")]);
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    wait_for_count(&mut page, "#sessions:empty[aria-busy=false][data-empty^='Sessions appear']", 1);
+    relay.publish(&["team/aep-relay-doctor-codex", "aep-relay-doctor-notes"].map(start));
+    for _ in ["live", "from history"] {
+        page.wait_for("#sessions .name", "aep-relay-doctor-notes");
+        wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
+        let shown = "[document.querySelector('#sessions').children.length, document.querySelector('#total').innerText]";
+        assert_eq!(page.evaluate(shown), json!([1, "1"]));
+        page.reload();
+    }
 }
 
 #[test]

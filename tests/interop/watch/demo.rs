@@ -1,7 +1,11 @@
 //! `aep-relay demo` in a browser: from the printed URL to an agent's reaction.
 
+use serde_json::json;
+
+use super::layout::HookedProject;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
+use crate::hooks::{Home, TOKEN};
 use crate::support::*;
 
 #[test]
@@ -19,12 +23,24 @@ fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
     }
     assert_eq!(page.evaluate("location.href.includes('token')"), false);
     page.wait_for("#sessions li:first-child", "1 question waiting");
-    page.wait_for(".question pre", "rm -rf build");
+    page.wait_for(".question .command", "rm -rf build");
     page.wait_for(".question button:enabled", "Allow");
     page.inspect("watch-demo");
+    page.wait_for(".question h3 a", "~/shop (main)");
+    let request = "document.querySelector('.request').innerHTML + document.querySelector('.choices').innerHTML";
+    let simulated = page.evaluate(request);
     page.press(".question button", "Allow");
     page.wait_for(".question .status", "Answered: Allow.");
     page.wait_for("#spans .done .label", "Bash");
     assert_eq!(page.complaints(), Vec::<String>::new());
+
+    // A real hook's request gives the same card.
+    let home = Home::new();
+    let relay = Relay::start(|options| _ = options.token(TOKEN));
+    let mut project = HookedProject::start(&home, &relay, "codex", "shop", "main", "Clean the build directory");
+    project.ask("Bash", &json!({"command": "rm -rf build", "description": "Simulated: nothing will be run"}), "10m");
+    page.visit(&format!("http://{}/#token={TOKEN}", relay.address()));
+    page.wait_for(".question h3 a", "~/shop (main)");
+    assert_eq!(page.evaluate(request), simulated);
     assert_eq!(demo.term().code(), Some(0));
 }

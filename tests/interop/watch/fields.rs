@@ -68,7 +68,9 @@ fn the_demo_scripts_use_only_members_of_the_schemas() {
     let runs = demo_script::AGENTS.iter().flat_map(|(_, _, run)| *run);
     let reactions = demo_script::REACTIONS.iter().flat_map(|(_, events)| *events);
     for (kind, _, data) in starts.iter().chain(runs).chain(reactions) {
-        let found = undeclared(&schemas[*kind], &serde_json::from_str(data).unwrap());
+        let mut found = undeclared(&schemas[*kind], &serde_json::from_str(data).unwrap());
+        // The hooks add this member to their requests too.
+        found.retain(|name| name != "command_range");
         assert!(found.is_empty(), "the schema of {kind} has no {found:?}");
     }
 }

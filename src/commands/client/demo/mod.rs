@@ -21,6 +21,8 @@ const RUN_DELAY: Duration = Duration::from_secs(10);
 const OPENING_EVENTS: usize = 3;
 /// Acknowledgements that an agent remembers in order to repeat them when a command is retried.
 const ACKS_MAX: usize = 64;
+/// The tool that the coder asks about. As in a hook's request, it is the question's `subject`.
+const ASKED_TOOL: &str = "Bash";
 
 /// Connects the agents and runs each on a detached thread until its connection closes.
 pub(super) fn start(link: &RelayLink) -> Result<(), Box<dyn Error>> {
@@ -98,7 +100,8 @@ impl SimulatedAgent {
         }
         let event =
             *self.remaining.split_off_first().ok_or("the demo script ended before its simulated run finished")?;
-        let (id, _) = self.emit(event, &[])?;
+        let subject = (event.0 == "attention.requested").then_some(("subject", ASKED_TOOL));
+        let (id, _) = self.emit(event, subject.as_slice())?;
         match event.0 {
             "attention.requested" => self.question = Some(id),
             "run.finished" => self.end_run(),

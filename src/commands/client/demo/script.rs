@@ -6,7 +6,7 @@ pub(super) type ScriptedEvent = (&'static str, &'static str, &'static str);
 /// Each agent's name, the `data` of its `session.started`, and the events of one run. A run waits for an answer after
 /// `attention.requested`.
 pub(super) const AGENTS: [(&str, &str, &[ScriptedEvent]); 3] = [
-    ("coder", r#"{"label":"Clean the build directory","client":{"name":"aep-relay demo (simulated)"}}"#, CODER),
+    ("coder", r#"{"label":"shop (main)","cwd":"~/shop","client":{"name":"aep-relay demo (simulated)"}}"#, CODER),
     ("tester", r#"{"label":"Fix the failing test","client":{"name":"aep-relay demo (simulated)"}}"#, TESTER),
     (
         "researcher",
@@ -21,7 +21,8 @@ const CODER: &[ScriptedEvent] = &[
     (
         "attention.requested",
         "notice",
-        r#"{"kind":"permission","prompt":"Simulated request (nothing will be run). Allow this command?\nrm -rf build",
+        r#"{"kind":"permission","command_range":[29,41],
+            "prompt":"Permission requested: Bash — rm -rf build (Simulated: nothing will be run)\nWorking directory: ~/shop\nGit branch: main",
             "options":[{"id":"allow","label":"Allow"},{"id":"deny","label":"Deny"}],"respond_via":["control"]}"#,
     ),
 ];

@@ -3,19 +3,26 @@
 //
 // The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
 // line.
-/* global asText, cell, deadlineOf, el, firstLine, isObject, itemsOf, localTime, member, oneLine, redraw, relayNow,
-   renderField, renderLabel, renderPrompt, renderText, revealed, selectSession, setText, span, state */
+/* global asText, cell, deadlineOf, el, firstLine, isObject, itemsOf, localTime, member, oneLine, placeOf, redraw,
+   relayNow, renderField, renderLabel, renderPrompt, renderText, revealed, selectSession, setText, span, state */
 /* exported QuestionCard */
 
 const RESPOND = "control.attention.respond";
 /** Maximum characters of a question's data. A larger question is never shown in part. */
 const QUESTION_CHARS = 1_000_000;
 
+/** Maximum characters of a directory or a branch in a card's heading. A longer one stays in the request. */
+const PLACE_CHARS = 200;
+
 /** The time left is highlighted below this number of milliseconds. */
 const URGENT_MS = 15_000;
 
 /** The members of an option, a field or a choice that its control shows. */
 const ITEM_MEMBERS = ["id", "label", "type", "required", "multi", "other", "min", "max", "choices"];
+
+/** The ids of the options that grant and refuse a request. */
+const GRANTS = /^(allow|approve|accept|yes)($|[-_])/i;
+const REFUSES = /^(deny|reject|decline)($|[-_])|^no$/i;
 
 /** @typedef {[name: string, value: unknown]} Detail */
 
@@ -35,11 +42,12 @@ function unshownIn(name, list) {
   ]);
 }
 
-/** Returns the members of a question's data that neither its heading, its prompt nor its controls show. @param {AepEvent} request */
-function detailsOf(request) {
+/** Returns the members of a question's data that neither its heading, its prompt nor its controls show. @param {AepEvent} request @param {boolean} isInTerminal */
+function detailsOf(request, isInTerminal) {
   const { data } = request;
   const shown = ["prompt", "command_range", "options", "fields", "respond_via", "needs_hold"];
   if (asText(data.kind) !== undefined) shown.push("kind");
+  if (isInTerminal && asText(data.terminal_reason) !== undefined) shown.push("terminal_reason");
   if (deadlineOf(request) || data.expires_at === undefined) shown.push("expires_at");
   return [...membersExcept(data, shown), ...unshownIn("options", data.options), ...unshownIn("fields", data.fields)];
 }
@@ -54,10 +62,17 @@ function renderDetails(details) {
 }
 
 /** Returns whether a hook's prompt already shows all of a tool's arguments. @param {string} prompt @param {unknown} args */
-const showsArguments = (prompt, args) =>
-  prompt.startsWith("Permission requested: ") &&
-  isObject(args) &&
-  Object.entries(args).every(([name, value]) => value === null || prompt.includes(typeof value === "string" ? value : `${name}: ${JSON.stringify(value)}`));
+function showsArguments(prompt, args) {
+  /** Writes a value within an argument as a hook does. @param {unknown} value @returns {string} */
+  const nested = (value) => {
+    if (Array.isArray(value)) return `[${value.map(nested).join(", ")}]`;
+    return isObject(value) ? `{${Object.entries(value).map(named).join(", ")}}` : JSON.stringify(value);
+  };
+  const named = (/** @type {Detail} */ [name, value]) => `${name}: ${nested(value)}`;
+  const isShown = (/** @type {Detail} */ [name, value]) =>
+    value === null || prompt.includes(typeof value === "string" ? value : name === "command" ? nested(value) : named([name, value]));
+  return prompt.startsWith("Permission requested: ") && isObject(args) && Object.entries(args).every(isShown);
+}
 
 /** Returns whether a form already shows all of the arguments of a tool that asks questions. @param {unknown} fields @param {unknown} args */
 function showsQuestions(fields, args) {
@@ -85,6 +100,10 @@ class QuestionCard {
   filling;
   /** @type {Session | undefined} */
   session;
+  /** Where a hook's request runs, and the lines of the prompt that say so. @type {{directory: string, branch?: string, lines: HTMLElement[]} | undefined} */
+  place;
+  /** What the status line says while it has nothing else to say. */
+  hint = "";
   /** @type {HTMLElement} */
   sessionLink = el("a");
   /** @type {HTMLElement} */
@@ -131,7 +150,8 @@ class QuestionCard {
     this.about.append(revealed(facts.filter(Boolean).join(" · ").slice(0, QUESTION_CHARS)));
     this.time.title = `Asked ${localTime(ms).slice(0, -4)}${deadline ? `, expires ${localTime(deadline).slice(0, -4)}` : ""}`;
     this.element.classList.toggle("terminal", isInTerminal);
-    if (isInTerminal) this.obstacle = "Waiting in the terminal. Answer in the agent's own interface.";
+    if (isInTerminal) this.obstacle = `Waiting in the terminal. ${asText(data.terminal_reason) || "Answer in the agent's own interface."}`;
+    else if (Array.isArray(data.respond_via) && data.respond_via.includes("oob")) this.hint = "You can also answer in the terminal.";
 
     if (this.question.isTruncated) {
       this.obstacle = "The relay no longer has the text of this large question. Answer it in the agent or with aep-relay send.";
@@ -145,10 +165,14 @@ class QuestionCard {
     }
     const prompt = data.prompt ?? oddData ?? "";
     const text = asText(prompt) ?? JSON.stringify(prompt);
-    const details = detailsOf(request);
+    const details = detailsOf(request, isInTerminal);
+    const tool = asText(member(cause?.data, "tool.name")) ?? "tool";
     if (args !== undefined && !showsArguments(text, args) && !showsQuestions(data.fields, args))
-      details.push([`${asText(member(cause?.data, "tool.name")) ?? "tool"} arguments`, args]);
+      details.push([tool === subject ? "arguments" : `${tool} arguments`, args]);
     this.request.append(...renderPrompt(text, request, content));
+    const place = placeOf(text);
+    const lines = /** @type {HTMLElement[]} */ ([...this.request.querySelectorAll("pre:last-child:not(.command) > span")]).slice(place?.branch ? -2 : -1);
+    if (place && lines[0]?.textContent?.startsWith("Working directory: ")) this.place = { ...place, lines };
     if (details.length) this.request.append(renderDetails(details));
     if (isInTerminal) return void this.request.append(...renderForm(data));
     if (attributes.capture === "metadata" || attributes.capture === "none")
@@ -164,10 +188,12 @@ class QuestionCard {
     const options = itemsOf(data.options);
     /** Text beside the options, such as the reason for a denial. @type {HTMLInputElement} */
     const reply = el("input", { className: "reply", name: "reply", autocomplete: "off", enterKeyHint: "send" });
-    reply.ariaLabel = reply.placeholder = "Or type a reply and press Enter";
+    reply.ariaLabel = reply.title = "Or type a reply and press Enter";
+    reply.placeholder = "Or reply…";
     for (const { id, label } of options) {
       const onclick = () => this.send(firstLine(label), { option: id, text: reply.value || undefined }, !!reply.value);
-      buttons.append(el("button", { type: "button", onclick }, ...renderLabel(label)));
+      const className = GRANTS.test(id) ? "grant" : REFUSES.test(id) ? "refuse" : "";
+      buttons.append(el("button", { type: "button", className, onclick }, ...renderLabel(label)));
     }
     if (!isForm && (data.kind === "input" || !options.length))
       fields.push(renderField({ id: "text", label: "Your answer", required: !options.length }));
@@ -197,17 +223,35 @@ class QuestionCard {
     this.updateStatus();
   }
 
+  /** Names the session of an open question, without repeating the agent, the directory or the branch. */
+  showName() {
+    const { session, place, question } = this;
+    const name = session ? session.givenName || session.shortName : question.session;
+    if (!place) return setText(this.sessionLink, name);
+    const branch = place.branch && ` (${place.branch})`;
+    const folder = place.directory.split("/").findLast(Boolean) ?? "/";
+    // A session that is named after its directory gets the request's whole path and its current branch instead.
+    const suffix = name.startsWith(folder) ? /^( \(.*\))?$/.exec(name.slice(folder.length))?.[0] : undefined;
+    // Only the request shows masks, invisible characters and very long text properly.
+    const isPlain = place.lines.every((line) => !line.querySelector("mark") && Number(line.textContent?.length) < PLACE_CHARS);
+    const isMoved = suffix !== undefined && isPlain;
+    for (const line of place.lines) line.hidden = isMoved;
+    this.sessionLink.classList.toggle("place", isMoved);
+    if (isMoved) setText(this.sessionLink, place.directory + (branch ?? suffix));
+    else setText(this.sessionLink, branch && name.endsWith(branch) ? name.slice(0, -branch.length) : name);
+  }
+
   /** Refreshes the heading, and collapses the card if its question has closed. @param {Session | undefined} session */
   update(session) {
     const { closed, deadline, ms, gist, isDenied } = this.question;
     this.session = session ?? this.session;
     const title = this.session?.title ?? this.question.session;
-    setText(this.sessionLink, title);
     this.element.ariaLabel = oneLine(`${title}: ${gist}`);
     const left = deadline - relayNow();
     setText(this.time, deadline ? `${span(Math.max(0, left), true)} left` : `for ${span(Math.max(0, relayNow() - ms), true)}`);
     this.time.classList.toggle("urgent", left < URGENT_MS);
-    if (!closed) return;
+    if (!closed) return this.showName();
+    setText(this.sessionLink, title);
     this.element.className = isDenied ? "question closed denied" : "question closed";
     setText(this.about, gist);
     for (const part of [this.time, this.request, this.controls, this.dismiss]) part.remove();
@@ -227,8 +271,14 @@ class QuestionCard {
     this.controls.disabled = isDisabled;
     // An agent that was killed never closes its question.
     this.dismiss.hidden = !this.obstacle && !(obstacle && this.channel.isDeserted);
-    const isCovered = !isDisabled && this.request.getBoundingClientRect().bottom > this.footer.getBoundingClientRect().top + 1;
+    const hiddenPixels = this.request.scrollHeight - this.request.clientHeight;
+    // The keyboard must reach a request that scrolls within its card.
+    if (hiddenPixels) this.request.tabIndex = 0;
+    const end = this.request.getBoundingClientRect().bottom + hiddenPixels - this.request.scrollTop;
+    const isCovered = !isDisabled && end > this.footer.getBoundingClientRect().top + 1;
     this.footer.classList.toggle("covering", isCovered);
-    setText(this.status, [closed, own, obstacle, isCovered && "The request continues. Scroll to read all of it."].filter(Boolean).join(" "));
+    const status = [closed, own, obstacle, isCovered && "The request continues. Scroll to read all of it."].filter(Boolean).join(" ");
+    this.status.classList.toggle("dim", !status);
+    setText(this.status, status || this.hint);
   }
 }

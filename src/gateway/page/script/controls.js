@@ -43,7 +43,7 @@ function draw() {
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name));
   $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
-  const hint = sessions.byName.size ? "Select a session to load its earlier events." : "";
+  const hint = listed.length ? "Select a session to load its earlier events." : "";
   const damage = view?.isDamaged ? "Events that are damaged on the relay's disk are missing. " : "";
   const unlisted = !view && follower.isIncomplete ? "Older sessions may be missing, because the relay's index is full. " : "";
   setText($("extent"), damage + unlisted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));

@@ -5,13 +5,13 @@
 // then does it list one page of sessions. `SessionLoader` reads their names and states as the page shows them.
 //
 // If the connection falls behind, questions move to a new connection, where no other event can delay them.
-/* global $, ACK_TYPES, CLOSED_BY, EventStore, Notifier, QuestionReader, RESPOND, RelayError, Roster, SESSIONS,
+/* global $, ACK_TYPES, CLOSED_BY, EventStore, Notifier, PRESENCE, QuestionReader, RESPOND, RelayError, Roster, SESSIONS,
    SESSION_ROWS, SessionList, SessionLoader, comparePositions, count, draw, enter, inbox, isNarrowed, messageOf,
    movesToTerminal, newClient, parseEvent, readPreview, recallClosed, redraw, relayNow, setText, signIn, span, state */
 /* exported Follower */
 
 const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
-const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
+const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PRESENCE, ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
 /** The types of event that can show that an agent no longer waits in its terminal. */
 const STEPS = /^(tool\.|run\.started$|session\.started$|delegation\.subagent\.stopped$)/;
 /** Milliseconds between two checks of a wait in the terminal, while the page receives no tool events. */
@@ -138,7 +138,8 @@ class Follower {
       redraw();
       if (!needsBackfill) return;
       const newest = until ? list.entries.toSorted((a, b) => b.latest.sortMs - a.latest.sortMs) : list.entries;
-      const preview = await readPreview(this.client, newest.map(({ session }) => session), signal);
+      const names = newest.map(({ session }) => session).filter((name) => !this.sessions.byName.get(name)?.isDoctor);
+      const preview = await readPreview(this.client, names, signal);
       if (!signal.aborted) this.recent.prepend(preview);
     } catch (error) {
       if (signal.aborted) return;

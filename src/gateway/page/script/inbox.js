@@ -171,8 +171,9 @@ class Inbox {
     const isShifted = isUpset || (scrolled !== this.scroll.top && height !== this.scroll.height);
     this.scroll = { top: scrolled, height };
     for (const card of open) {
-      const { element, controls } = card;
-      const place = { top: element.getBoundingClientRect().top + scrolled, isDisabled: controls.disabled };
+      const { element, request, controls } = card;
+      // The buttons follow the request, whose height depends on the other cards.
+      const place = { top: request.getBoundingClientRect().bottom + scrolled, isDisabled: controls.disabled };
       const before = this.places.get(card);
       if (!isShifted && before?.isDisabled === place.isDisabled && Math.abs(before.top - place.top) < 2) continue;
       clearTimeout(before?.timer);

@@ -1,7 +1,7 @@
 // @ts-check
 // Renders a question's prompt: first any warning, then the text, with the shell command in a block of its own.
-/* global MASK, asCount, el, highlighted, renderText */
-/* exported renderPrompt */
+/* global MASK, asCount, asText, el, highlighted, renderText */
+/* exported placeOf, renderPrompt */
 
 const MASK_WARNING = "Part of this request is masked, so you cannot see all of it.";
 
@@ -29,8 +29,22 @@ function renderWarnings(warning, content) {
   return texts.filter(Boolean).map((text) => el("p", { className: "masked", role: "note" }, highlighted(text)));
 }
 
+/** Returns the directory and the branch with which a hook's prompt ends, if it has them. @param {string} prompt */
+function placeOf(prompt) {
+  const [, directory, branch] = /\nWorking directory: (.+)(?:\nGit branch: (.+))?(?:\nWarning: .*)?$/.exec(prompt) ?? [];
+  return directory ? { directory, branch } : undefined;
+}
+
+/** Removes the words with which a hook's prompt repeats the card's heading. @param {string} text @param {AepEvent} request */
+function withoutHeading(text, { agent, subject, data }) {
+  if (text === `${agent} requests ${asText(data.kind)}${subject ? `: ${subject}` : ""}`) return "";
+  const heading = `Permission requested: ${subject}`;
+  const separator = subject && text.startsWith(heading) && /^( — |\n|$)/.exec(text.slice(heading.length));
+  return separator ? text.slice(heading.length + separator[0].length) : text;
+}
+
 /**
- * Renders all of a prompt.
+ * Renders all of a prompt that the card's heading does not say.
  * @param {string} prompt @param {AepEvent} request
  * @param {string} content Everything that the card shows.
  * @returns {HTMLElement[]}
@@ -42,8 +56,9 @@ function renderPrompt(prompt, request, content) {
   const rest = warning ? after.slice(0, -warning.length - 1) : after;
   const warnings = renderWarnings(warning, content);
   if (!prompt) return [...warnings, el("p", { className: "dim" }, "The agent sent no prompt.")];
-  if (!command) return [...warnings, renderText(rest, request.subject)];
   const block = (/** @type {string} */ text, /** @type {string} */ kind) =>
     text ? [Object.assign(renderText(text, request.subject), { className: `lines ${kind}` })] : [];
-  return [...warnings, ...block(before.replace(/ — $/, ""), "aside"), ...block(command, "command"), ...block(rest.replace(/^[ \n]/, ""), "aside")];
+  if (!command) return [...warnings, ...block(withoutHeading(rest, request), "")];
+  const lead = withoutHeading(before, request).replace(/ — $/, "");
+  return [...warnings, ...block(lead, "aside"), ...block(command, "command"), ...block(rest.replace(/^[ \n]/, ""), "aside")];
 }

@@ -14,6 +14,9 @@ const DISMISSED = "Dismissed on this page.";
 /** Maximum dismissed questions that the browser remembers. The oldest of them appears again after a reload. */
 const DISMISSALS = 500;
 
+/** Reports whether the user is at the desk. It neither closes nor moves a question. */
+const PRESENCE = "x.aep-relay.attention.presence";
+
 /** The event types that close a question, and what the page then shows. */
 const CLOSED_BY = new Map([
   ["attention.answered", "Answered."],
@@ -139,9 +142,15 @@ class Questions {
     const closed = CLOSED_BY.get(event.type);
     if (closed) this.close(event, closed);
     else if (event.type === "attention.requested") this.request(event);
+    else if (event.type === PRESENCE) this.skip(event);
     else return false;
     this.refresh();
     return true;
+  }
+
+  /** Keeps an event from separating a move to the terminal and its announcement. @param {AepEvent} event */
+  skip({ epoch, seq = 0 }) {
+    for (const question of this.unclosed) if (question.isInferred && question.epoch === epoch && question.seq === seq - 1) question.seq = seq;
   }
 
   /** Applies an item of the relay's list. Returns its question if that is new and open. @param {ListedQuestion} item */
@@ -153,8 +162,8 @@ class Questions {
     const hasMoved = updates.length > 0 || (isInTerminal && !asked?.isInTerminal);
     if (hasMoved && asked?.event && (!asked.closed || asked.isExpired)) {
       // The token may not be allowed to read the event that moved the question.
-      const unread = { ...request, id: `${request.id} moved`, seq: announcement?.seq ? announcement.seq - 1 : request.seq };
-      this.handOver(asked, asked.event, updates.find((update) => update !== announcement) ?? unread);
+      const move = updates.find((update) => update !== announcement) ?? { ...request, id: `${request.id} moved` };
+      this.handOver(asked, asked.event, { ...move, seq: announcement?.seq ? announcement.seq - 1 : move.seq });
     }
     if (announcement) this.request(announcement);
     this.refresh();
@@ -227,7 +236,9 @@ class Questions {
         }
         // Report the option that the agent applied: another user may have answered first.
         const applied = itemsOf(request?.data.options).find(({ id }) => id === member(data, "answer.option"));
-        question.closed = applied ? `Answered: ${firstLine(applied.label).slice(0, 100)}.` : closed;
+        const isAnswered = type === "attention.answered" || data.resolution === "answered";
+        const answered = isAnswered && data.via === "oob" ? "Answered in the terminal" : "Answered";
+        question.closed = applied ? `${answered}: ${firstLine(applied.label).slice(0, 100)}.` : isAnswered ? `${answered}.` : closed;
         Object.assign(question, { event: undefined, isExpired: false, isUnlisted: false, isDenied: isDenial(event) });
       } else if (comparePositions(question, event) <= 0 && (type === "session.ended" || question.run === run)) {
         question.closed ??= closed;
@@ -237,8 +248,11 @@ class Questions {
   }
 
   /** Continues a question in the terminal. @param {Question} earlier @param {AepEvent} request @param {AepEvent} end */
-  handOver(earlier, request, { id, epoch, seq, ms }) {
-    const data = { ...request.data, respond_via: ["oob"], expires_at: undefined };
+  handOver(earlier, request, end) {
+    const { id, epoch, seq, ms } = end;
+    const usual = end.type === "attention.timeout" && !earlier.isInTerminal ? "The time to answer here has run out." : "";
+    const reason = asText(end.data.terminal_reason) || asText(request.data.terminal_reason) || usual;
+    const data = { ...request.data, respond_via: ["oob"], expires_at: undefined, terminal_reason: reason };
     const { isTruncated } = earlier;
     const moved = { ...questionOf({ ...request, id, epoch, seq, ms, data }), ids: [earlier.id, id], isMoved: true, isInferred: true, isTruncated };
     const announcement = [...this.byId.values()].find((other) => !other.closed && announces(other, moved));

@@ -7,6 +7,8 @@
 const MASK = /(\[REDACTED(?::[\w.-]+)?\])/;
 /** The tools whose request names the text to replace as `old_string`, and its replacement as `new_string`. */
 const EDIT_TOOLS = /^(edit|replace)$/i;
+/** A tab is not highlighted. A flag does not wrap, because `--force` would read as `-- force`. */
+const TAB_OR_FLAG = /(\t|(?<= )--?\w[\w-]{0,20})/;
 /** A longer series of blank lines is marked, because it could push the rest of a request out of sight. */
 const BLANK_LINES = 2;
 
@@ -61,7 +63,10 @@ function renderText(text, name = "") {
   let blanks = 0;
   lines.forEach((line, index) => {
     const row = el("span", { className: whole || classes[index] });
-    line.split("\t").forEach((part, at) => row.append(at ? "\t" : "", highlighted(part)));
+    line.split(TAB_OR_FLAG).forEach((part, at) => {
+      if (at % 2 === 0) row.append(highlighted(part));
+      else row.append(part === "\t" ? part : el("span", { className: "flag" }, part));
+    });
     blanks = line.trim() ? 0 : blanks + 1;
     if (index < lines.length - 1) row.append(blanks > BLANK_LINES ? revealed("\n") : "\n");
     block.append(row);

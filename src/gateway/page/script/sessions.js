@@ -88,6 +88,11 @@ class Session {
     return this.givenName || (this.shortName === this.name ? this.name : `${this.agent} ${this.shortName}`);
   }
 
+  /** Whether `aep-relay doctor` made this session to test an agent's hooks. A prefix may precede its name. */
+  get isDoctor() {
+    return this.name.endsWith(`aep-relay-doctor-${this.agent}`) && !this.questions.open.length;
+  }
+
   /** Whether nothing suggests that the agent still runs: no recent event, no connection, and no deadline to come. */
   get isSilent() {
     const hasDeadline = this.questions.open.some(({ deadline }) => deadline > relayNow());
@@ -202,7 +207,8 @@ class SessionList {
 
   /** Draws the list, and returns the sessions in it. @param {boolean} hasOlder Whether the relay has more. */
   draw(hasOlder) {
-    const listed = [...this.byName.values()]
+    const all = [...this.byName.values()].filter(({ isDoctor }) => !isDoctor);
+    const listed = all
       .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.isWaiting)
       .filter((session) => this.search.findsText(`${session.description}\n${session.status}`))
       .map((session) => {
@@ -214,7 +220,7 @@ class SessionList {
     listed.sort((a, b) => a.rank - b.rank || b.ms - a.ms || a.session.number - b.session.number);
     const shown = listed.slice(0, this.rows).map(({ session }) => session);
     arrange($("sessions"), shown.map((session) => session.render()));
-    $("sessions").dataset.empty = isNarrowed() || this.byName.size ? "No session matches." : "Sessions appear here when an agent connects.";
+    $("sessions").dataset.empty = isNarrowed() || all.length ? "No session matches." : "Sessions appear here when an agent connects.";
     $("total").textContent = listed.length ? count(listed.length) + (hasOlder ? "+" : "") : "";
     $("more").hidden = listed.length <= this.rows && !hasOlder;
     return shown;

@@ -63,7 +63,7 @@ const SUMMARIES = {
   "tool.requested": "tool.name args|args_redacted"
 };
 /** The members to try for a type that has no schema, such as a vendor's. */
-const GENERIC_SUMMARY = "tool.name|name|title message|text|prompt error.message status duration_ms";
+const GENERIC_SUMMARY = "tool.name|name|title message|text|prompt error.message status duration_ms at_desk";
 /** The names under which common tools take their main argument. The schemas leave a tool's arguments open. */
 const MAIN_ARGUMENTS = ["command", "cmd", "file_path", "notebook_path", "pattern", "path", "url", "query", "description"];
 
@@ -96,6 +96,7 @@ const WORDINGS = {
   prompt: shortPrompt,
   trigger: (who) => `by ${who}`,
   by: (who) => `by ${who}`,
+  at_desk: (value) => (value === "true" ? "the user is at the desk" : "the user has left the desk"),
   percent: (n) => `${n} %`,
   count: (n) => `${n} found`,
   duration_ms: (ms) => span(ms),
