@@ -2,10 +2,9 @@
 
 use std::{env, io};
 
-use super::SetupResult;
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
-use super::services::notify_arguments;
+use super::{SetupResult, delivery};
 use crate::commands::client::installation::{Installation, SetupChoices};
 use crate::commands::client::notify;
 use crate::commands::client::user_files::path_text;
@@ -46,10 +45,31 @@ pub(super) fn plan(
         Some(source) => notify::read_secret(source, "--notify-file")?,
         None => saved_destination(installation)?,
     };
-    let words = [vec!["aep-relay".to_owned()], notify_arguments(installation, choices, &destination)?].concat();
+    let words = [vec!["aep-relay".to_owned()], arguments(installation, choices, &destination)?].concat();
     notify::check_settings(&NotifyCommand { to: Some(SecretSource::Value(destination.clone())), ..parse(&words)? })?;
     plan.write(&installation.notify_url, &format!("{destination}\n"), "where notifications go")?;
     Ok(Some(destination))
+}
+
+/// Returns the arguments of `notify`, without its token. The user's flags come last, so that they take precedence.
+pub(super) fn arguments(
+    installation: &Installation,
+    choices: &SetupChoices,
+    destination: &str,
+) -> SetupResult<Vec<String>> {
+    let format = if destination.starts_with("https://hooks.slack.com/") { "slack" } else { "ntfy" };
+    let (to, state) = (path_text(&installation.notify_url)?, path_text(&installation.notify_state)?);
+    let url = choices.url().to_string();
+    let own = ["notify", "--url", &url, "--to-file", &to, "--format", format, "--state", &state];
+    let link = choices.link.iter().flat_map(|link| ["--link", link]);
+    let flags = choices.notify_flags.iter().flatten().map(String::as_str);
+    let mut arguments: Vec<_> = own.into_iter().chain(link).chain(flags).map(str::to_owned).collect();
+    let command = parse(&[&["aep-relay".to_owned()], &arguments[..]].concat())?;
+    // A notifier that is limited to some sessions must still see the event of a test.
+    if delivery::accepted(&command, "session").is_some() {
+        arguments.extend(["--session".to_owned(), delivery::test_session(&command)]);
+    }
+    Ok(arguments)
 }
 
 pub(super) fn plan_removal(installation: &Installation, plan: &mut SetupPlan) {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::{SetupResult, delivery, notifier, relay_config};
+use super::{SetupResult, notifier, relay_config};
 use crate::commands::client::installation::{Installation, SetupChoices};
 use crate::commands::client::user_files::{path_text, shell_line};
 
@@ -33,7 +33,7 @@ impl UserService {
         let relay = [launcher.clone()].into_iter().chain(relay_config::relay_arguments(installation, choices)?);
         let mut services = vec![Self { name: RELAY, command: relay.collect(), environment: Vec::new() }];
         if let Some(destination) = destination {
-            let arguments = notify_arguments(installation, choices, destination)?;
+            let arguments = notifier::arguments(installation, choices, destination)?;
             let command = [launcher].into_iter().chain(arguments).chain(token).collect();
             services.push(Self { name: NOTIFIER, command, environment: choices.notify_environment.clone() });
         }
@@ -90,27 +90,6 @@ impl UserService {
             xml_string(&path_text(log)?)
         ))
     }
-}
-
-/// Returns the arguments of `notify`, without its token. The user's flags come last, so that they take precedence.
-pub(super) fn notify_arguments(
-    installation: &Installation,
-    choices: &SetupChoices,
-    destination: &str,
-) -> SetupResult<Vec<String>> {
-    let format = if destination.starts_with("https://hooks.slack.com/") { "slack" } else { "ntfy" };
-    let (to, state) = (path_text(&installation.notify_url)?, path_text(&installation.notify_state)?);
-    let url = choices.url().to_string();
-    let own = ["notify", "--url", &url, "--to-file", &to, "--format", format, "--state", &state];
-    let link = choices.link.iter().flat_map(|link| ["--link", link]);
-    let flags = choices.notify_flags.iter().flatten().map(String::as_str);
-    let mut arguments: Vec<_> = own.into_iter().chain(link).chain(flags).map(str::to_owned).collect();
-    let command = notifier::parse(&[&["aep-relay".to_owned()], &arguments[..]].concat())?;
-    // A notifier that is limited to some sessions must still see the event of a test.
-    if delivery::accepted(&command, "session").is_some() {
-        arguments.extend(["--session".to_owned(), delivery::test_session(&command)]);
-    }
-    Ok(arguments)
 }
 
 /// Quotes one word of a unit, in which systemd would expand `%`. It expands `$` only in a command.
