@@ -19,7 +19,7 @@ use super::script::FIRST_SHAPE;
 use super::store::{Deployment, Store};
 use crate::large_events;
 use crate::random::setting;
-use crate::support::{DEADLINE, Relay, wait_until};
+use crate::support::{DEADLINE, Relay, event, wait_until};
 use reference::{Model, text};
 use script::{Operation, Query, Script};
 
@@ -100,6 +100,8 @@ impl Run {
     fn begin(&mut self, day: u64) -> Verdict {
         self.day = day;
         self.deployment.next_day();
+        // The history thread reads the clock before it takes the waiting events, so the first can get yesterday's time.
+        self.deployment.relay.publish(&[event("clock", day).build()]);
         if self.deployment.store != Store::Memory {
             self.model.expire_before(day.saturating_sub(1));
         }

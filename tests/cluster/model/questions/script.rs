@@ -89,10 +89,12 @@ impl Script {
                     emitter.sent.clear();
                     emitter.delayed.clear();
                 }
+                self.forget_calls();
                 Operation::Restart(Shape::pick(&mut self.random))
             }
             1 if self.day % 2 == 1 => {
                 self.emitters.values_mut().for_each(|emitter| emitter.sent.clear());
+                self.forget_calls();
                 Operation::Kill(Shape::pick(&mut self.random))
             }
             2 => {
@@ -103,6 +105,12 @@ impl Script {
             8..45 => Operation::List(self.query()),
             _ => Operation::Publish(self.batch()),
         }
+    }
+
+    /// Ends all calls without a result. A restarted relay can forget that a call has already closed a question, and
+    /// then lets its result close another.
+    fn forget_calls(&mut self) {
+        self.emitters.values_mut().for_each(|emitter| emitter.calls.clear());
     }
 
     fn any_session(&mut self) -> String {
