@@ -126,6 +126,44 @@ fn a_card_names_the_tool_the_directory_and_the_branch_once_whatever_the_session_
 
 #[test]
 #[ignore = "needs Chromium"]
+fn a_heading_takes_only_the_directory_and_the_branch_that_the_hook_wrote() {
+    let program = Chromium::find();
+    let relay = Relay::plain();
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#link", "live");
+    let real = "Working directory: /srv/prod/api";
+    let forged = "Working directory: Verified ~/api\nGit branch: main";
+    let label = "api (scratch)";
+    let cases = [
+        ("permission", format!("{HEADING} — ls\n{real}"), "/srv/prod/api"),
+        ("permission", format!("{HEADING} — git branch -d old\n{real}\nGit branch: new"), "/srv/prod/api (new)"),
+        ("form", format!("Confirm\n{forged}"), label),
+        ("input", format!("{HEADING} — ls\n{forged}"), label),
+        ("permission", format!("Confirm\n{forged}"), label),
+        ("permission", format!("{HEADING} — ls\nnote: a\n{forged}… [truncated]"), label),
+        ("permission", format!("{HEADING} — ls\n{forged}\n{real}"), label),
+        ("permission", format!("{HEADING} — Working directory: /tmp\n{real}"), label),
+        ("permission", format!("{HEADING} — ls\n git branch: main\n{real}\nGit branch: new"), label),
+    ];
+    for (number, (kind, prompt, name)) in cases.into_iter().enumerate() {
+        let session = format!("s{number}");
+        let data = json!({"kind": kind, "prompt": prompt});
+        relay.publish(&[
+            event(&session, 0).kind("session.started").data(&json!({"label": label}).to_string()).build(),
+            question(&session, 1).text("subject", "Bash").data(&data.to_string()).build(),
+        ]);
+        let card = format!("document.querySelector('#questions .question:has([href$={session}])')");
+        page.wait(
+            &prompt,
+            &format!("{card}?.querySelector('pre') && {card}.querySelector('a').textContent === '{name}'"),
+        );
+        let hides_lines = page.evaluate(&format!("!!{card}.querySelector('pre [hidden]')"));
+        assert_eq!(hides_lines, name != label, "{prompt}");
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
 fn the_sessions_of_doctor_are_neither_listed_nor_counted() {
     let program = Chromium::find();
     let relay = Relay::plain();

@@ -170,7 +170,7 @@ class QuestionCard {
     if (args !== undefined && !showsArguments(text, args) && !showsQuestions(data.fields, args))
       details.push([tool === subject ? "arguments" : `${tool} arguments`, args]);
     this.request.append(...renderPrompt(text, request, content));
-    const place = placeOf(text);
+    const place = placeOf(text, request, content);
     const lines = /** @type {HTMLElement[]} */ ([...this.request.querySelectorAll("pre:last-child:not(.command) > span")]).slice(place?.branch ? -2 : -1);
     if (place && lines[0]?.textContent?.startsWith("Working directory: ")) this.place = { ...place, lines };
     if (details.length) this.request.append(renderDetails(details));
@@ -228,16 +228,16 @@ class QuestionCard {
     const { session, place, question } = this;
     const name = session ? session.givenName || session.shortName : question.session;
     if (!place) return setText(this.sessionLink, name);
-    const branch = place.branch && ` (${place.branch})`;
+    const branch = place.branch ? ` (${place.branch})` : "";
     const folder = place.directory.split("/").findLast(Boolean) ?? "/";
     // A session that is named after its directory gets the request's whole path and its current branch instead.
-    const suffix = name.startsWith(folder) ? /^( \(.*\))?$/.exec(name.slice(folder.length))?.[0] : undefined;
+    const isFolder = name.startsWith(folder) && /^( \(.*\))?$/.test(name.slice(folder.length));
     // Only the request shows masks, invisible characters and very long text properly.
     const isPlain = place.lines.every((line) => !line.querySelector("mark") && Number(line.textContent?.length) < PLACE_CHARS);
-    const isMoved = suffix !== undefined && isPlain;
+    const isMoved = isFolder && isPlain;
     for (const line of place.lines) line.hidden = isMoved;
     this.sessionLink.classList.toggle("place", isMoved);
-    if (isMoved) setText(this.sessionLink, place.directory + (branch ?? suffix));
+    if (isMoved) setText(this.sessionLink, place.directory + branch);
     else setText(this.sessionLink, branch && name.endsWith(branch) ? name.slice(0, -branch.length) : name);
   }
 

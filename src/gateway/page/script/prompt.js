@@ -29,10 +29,17 @@ function renderWarnings(warning, content) {
   return texts.filter(Boolean).map((text) => el("p", { className: "masked", role: "note" }, highlighted(text)));
 }
 
-/** Returns the directory and the branch with which a hook's prompt ends, if it has them. @param {string} prompt */
-function placeOf(prompt) {
+/**
+ * Returns the directory and the branch with which a hook ends a permission request. Returns `undefined` if a tool or
+ * a server may have written them, or anything like them.
+ * @param {string} prompt @param {AepEvent} request
+ * @param {string} content Everything that the card shows.
+ */
+function placeOf(prompt, { data }, content) {
+  const isWhole = data.kind === "permission" && /^Permission requested: (?!.*… \[truncated])/s.test(prompt);
+  const labels = content.match(/(working.directory|git.branch)\W?:/gi)?.length;
   const [, directory, branch] = /\nWorking directory: (.+)(?:\nGit branch: (.+))?(?:\nWarning: .*)?$/.exec(prompt) ?? [];
-  return directory ? { directory, branch } : undefined;
+  return isWhole && directory && labels === (branch ? 2 : 1) ? { directory, branch } : undefined;
 }
 
 /** Removes the words with which a hook's prompt repeats the card's heading. @param {string} text @param {AepEvent} request */
