@@ -59,6 +59,7 @@ fn only_a_plain_call_of_the_hook_is_ours_and_a_wrapped_one_is_not_repeated() {
         "/old/aep-relay hook codex",
         "aep-relay hook codex --url http://127.0.0.1:8787 || true",
         r"'/a (b)/it'\''s/aep-relay' hook codex --machine 'a;b|c' || exit 1",
+        "aep-relay hook codex || true # Ada's; keep it",
     ];
     let wrappers = [
         "aep-relay hook codex --url http://127.0.0.1:8787 2>>log",
@@ -69,8 +70,17 @@ fn only_a_plain_call_of_the_hook_is_ours_and_a_wrapped_one_is_not_repeated() {
         "'/my policy' && '/my tools/aep-relay' hook codex",
         "env A=1 aep-relay hook codex",
         "sh -c 'aep-relay hook codex'",
+        "./policy # Ada's\naep-relay hook codex",
+        r"echo ' #' a#b $# c\ #d && aep-relay hook codex",
     ];
-    let unrelated = ["/bin/logged-aep-relay hook codex", "aep-relay pub --type run.finished", "lint"];
+    let unrelated = [
+        "/bin/logged-aep-relay hook codex",
+        "aep-relay pub --type run.finished",
+        "lint",
+        "true # aep-relay hook codex --keep-pii",
+        "true;#x; aep-relay hook codex",
+        "# aep-relay hook codex\nlint",
+    ];
     for command in [&ours[..], &wrappers, &unrelated].concat() {
         let original = json!({"hooks": {"Stop": [{"hooks": [{"type": "command", "command": command}]}]}}).to_string();
         fs::write(&path, &original).unwrap();

@@ -127,3 +127,52 @@ fn setup_guards_the_commands_of_an_earlier_release_except_those_that_codex_trust
     );
     assert!(printed.contains("codex keeps its hooks' flags") && !printed.contains("trust the hooks"), "{printed}");
 }
+
+#[test]
+fn setup_keeps_a_users_guard_until_the_command_changes() {
+    let machine = Machine::new();
+    let program = Path::new(env!("CARGO_BIN_EXE_aep-relay"));
+    machine.set_up_all_agents(program);
+    let read = || SETTINGS.map(|(_, path)| machine.read(path));
+    let installed = read();
+    for guard in [" || true", " || exit 0", " || :", " || true # mine"] {
+        let edited = installed.each_ref().map(|text| text.replace(" || exit 1", guard));
+        for ((_, path), text) in SETTINGS.iter().zip(&edited) {
+            fs::write(machine.home.0.join(path), text).unwrap();
+        }
+        machine.set_up_all_agents(program);
+        assert_eq!(read(), edited);
+    }
+    succeeded(machine.run(&["setup", "--hook-flags=--keep-pii"]));
+    for command in machine.session_start_commands() {
+        assert!(command.ends_with(" --keep-pii || exit 1"), "{command}");
+    }
+}
+
+#[test]
+fn doctor_warns_of_unguarded_commands_until_setup_runs_and_names_wrappers() {
+    let machine = Machine::new();
+    let program = Path::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let _relay = machine.start_relay(&machine.set_up_all_agents(program));
+    let edit = |path: &str, old: &str, new: &str| {
+        fs::write(machine.home.0.join(path), machine.read(path).replace(old, new)).unwrap();
+    };
+    for (_, path) in SETTINGS {
+        edit(path, " || exit 1", "");
+    }
+    // Like the launcher of 0.4.0, this one passes on any failure.
+    let launcher = shlex::split(&machine.hook_command(".codex/hooks.json")).unwrap().remove(0);
+    write_script(Path::new(&launcher), &format!(r#"exec '{}' "$@""#, program.display()));
+    let report = succeeded(machine.run(&["doctor"]));
+    for (agent, _) in SETTINGS {
+        let warning = format!("WARNING  a missing or damaged aep-relay could block {agent}. Run `aep-relay setup`");
+        assert!(report.contains(&warning) && !report.contains("no problem"), "{report}");
+    }
+
+    machine.set_up_all_agents(program);
+    edit(".gemini/settings.json", " || exit 1", " || true");
+    edit(".qwen/settings.json", " || exit 1", " | cat");
+    let report = succeeded(machine.run(&["doctor"]));
+    assert!(report.contains("Found no problem") && !report.contains("WARNING"), "{report}");
+    assert_eq!(report.matches("note     Your own commands in ").count(), 1, "{report}");
+}

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::settings::AgentSettings;
-use super::settings::shell_command::FAILURE_GUARD;
+use super::settings::shell_command::{FAILURE_GUARD, bare_command};
 use super::{HookResult, agents};
 use crate::commands::client::installation::stable_program_path;
 use crate::commands::client::user_files::{path_text, read_text, replace, shell_path, shell_word};
@@ -12,7 +12,7 @@ use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
 
-pub(in crate::commands::client) use super::settings::shell_command::command_words;
+pub(in crate::commands::client) use super::settings::shell_command::{command_words, has_guard};
 
 /// What the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -63,11 +63,11 @@ impl HookSettingsFile {
     ) -> HookResult<Option<String>> {
         let handlers = self.commands()?.into_iter().map(|(hook, installed)| {
             let command = command_of(hook)?;
-            let mut line = command_line(&command, program, token)?;
+            let bare = command_line(&command, program, token)?;
             // Codex stops trusting a command that changes. Of all failures, only status 2 blocks it.
-            if self.agent != CodingAgent::Codex || installed.as_ref() != Some(&line) {
-                line += FAILURE_GUARD;
-            }
+            let is_safe = |line: &String| self.agent == CodingAgent::Codex || has_guard(line);
+            let kept = installed.filter(|line| bare_command(line) == bare && is_safe(line));
+            let line = kept.unwrap_or_else(|| bare + FAILURE_GUARD);
             Ok((hook, handler(hook, &command, &line)?))
         });
         let handlers: Vec<_> = handlers.collect::<HookResult<_>>()?;

@@ -2,6 +2,7 @@
 //!
 //! Each check depends only on earlier ones, so its failure has one cause, and its message names one remedy.
 
+use std::cell::Cell;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -12,9 +13,9 @@ use serde::Serialize;
 use super::hooks::{self, InstalledHook};
 use super::manager::{UserServiceManager, output_of};
 use super::services::UserService;
-use super::{SetupResult, codex, delivery, notifier, reach, say};
+use super::{SetupResult, codex, delivery, launcher, notifier, reach, say};
 use crate::commands::client::hook::agents::program_name;
-use crate::commands::client::hook::settings_file::HookSettingsFile;
+use crate::commands::client::hook::settings_file::{HookSettingsFile, has_guard};
 use crate::commands::client::installation::{Installation, SetupChoices, find_programs, read_token};
 use crate::commands::client::user_files::path_text;
 use crate::ops::auth::Token;
@@ -26,7 +27,7 @@ const LONG_DELAY: Duration = Duration::from_secs(30);
 
 pub(in crate::commands) fn run() -> SetupResult<u8> {
     match check_everything() {
-        Ok(()) => say("\nFound no problem.").map(|()| 0),
+        Ok(verdict) => say(&format!("\n{verdict}")).map(|()| 0),
         Err(problem) => say(&format!("FAILED   {problem}")).map(|()| 1),
     }
 }
@@ -39,14 +40,21 @@ fn skipped(what: &str) -> SetupResult<()> {
     say(&format!("skipped  {what}"))
 }
 
-fn check_everything() -> SetupResult<()> {
+/// Returns the last line of the report, unless a check fails.
+fn check_everything() -> SetupResult<&'static str> {
     let installation = Installation::locate()?;
     let choices =
         installation.read_choices()?.ok_or_else(|| format!("nothing is set up for this user. {RUN_SETUP}"))?;
     let token = read_token(&installation.token).ok_or_else(|| reach::invalid_token(&installation))?;
     let destination = choices.notify_flags.as_ref().map(|_| notifier::saved_destination(&installation)).transpose()?;
     let services = UserService::chosen(&installation, &choices, destination.as_deref())?;
-    let checks = SetupChecks { installation, choices, token, manager: UserServiceManager::find()? };
+    let checks = SetupChecks {
+        installation,
+        choices,
+        token,
+        manager: UserServiceManager::find()?,
+        has_warned: Cell::new(false),
+    };
     checks.launcher()?;
     checks.relay(&services[0])?;
     checks.agents()?;
@@ -58,9 +66,10 @@ fn check_everything() -> SetupResult<()> {
         None => skipped("no address for a phone; add one with `aep-relay setup --link URL`")?,
     }
     match services.get(1) {
-        Some(service) => checks.notifier(service),
-        None => skipped("no notifications; add them with `aep-relay setup --notify URL`"),
+        Some(service) => checks.notifier(service)?,
+        None => skipped("no notifications; add them with `aep-relay setup --notify URL`")?,
     }
+    Ok(if checks.has_warned.get() { "No check failed, but see the warnings above." } else { "Found no problem." })
 }
 
 struct SetupChecks {
@@ -68,6 +77,7 @@ struct SetupChecks {
     choices: SetupChoices,
     token: Token,
     manager: Option<UserServiceManager>,
+    has_warned: Cell<bool>,
 }
 
 impl SetupChecks {
@@ -131,6 +141,9 @@ impl SetupChecks {
     fn agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<()> {
         let file = HookSettingsFile::read(agent, Some(path))?;
         let (name, path) = (agent.name(), file.path.display());
+        if let Some(note) = file.wrapper_note()? {
+            say(&format!("note     {note}"))?;
+        }
         if file.commands()?.is_empty() {
             return skipped(&format!("{name} runs aep-relay only through your own commands"));
         }
@@ -144,6 +157,7 @@ impl SetupChecks {
         if let Some(setting) = file.disabling_setting()? {
             return Err(format!("{name} runs no hooks. Remove the setting {setting} from {path}").into());
         }
+        self.guards(&file)?;
         if agent == CodingAgent::Codex {
             let program = find_programs(program_name(agent)).into_iter().next();
             match program.and_then(|program| codex::runs_hooks(&program, file.path.parent()?)) {
@@ -160,6 +174,18 @@ impl SetupChecks {
             run_hook(&hook.line, agent, event).map_err(|why| format!("a hook of {name} fails: {why}. {RUN_SETUP}"))?;
         }
         passed(&format!("the hooks of {name} publish to the relay"))
+    }
+
+    /// Warns of commands that work now, but could block their agent once the program is gone.
+    fn guards(&self, file: &HookSettingsFile) -> SetupResult<()> {
+        // `setup` leaves the commands that Codex trusts unguarded, and relies on the launcher instead.
+        let relies_on_launcher = file.agent == CodingAgent::Codex && launcher::is_current(&self.installation)?;
+        if relies_on_launcher || file.commands()?.into_iter().filter_map(|(_, line)| line).all(|line| has_guard(&line))
+        {
+            return Ok(());
+        }
+        self.has_warned.set(true);
+        say(&format!("WARNING  a missing or damaged aep-relay could block {}. {RUN_SETUP}", file.agent.name()))
     }
 
     fn notifier(&self, service: &UserService) -> SetupResult<()> {

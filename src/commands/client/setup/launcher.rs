@@ -46,6 +46,16 @@ echo "the setup of aep-relay was removed; run 'aep-relay setup'" >&2
 exit 127
 "#;
 
+fn script_for(link: &Path) -> SetupResult<String> {
+    Ok(SCRIPT.replacen("LINK", &shell_path(link)?, 1))
+}
+
+/// Returns whether the installed script is the one that this release writes.
+pub(super) fn is_current(installation: &Installation) -> SetupResult<bool> {
+    let script = script_for(&installation.program_link)?;
+    Ok(fs::read_to_string(&installation.launcher).is_ok_and(|installed| installed == script))
+}
+
 pub(super) fn plan_removal(installation: &Installation, plan: &mut SetupPlan) -> Result<(), String> {
     if installation.launcher.exists() {
         plan.write_with_mode(&installation.launcher, RETIRED_SCRIPT, 0o700, "do nothing for agents that still run")?;
@@ -73,7 +83,7 @@ impl<'a> ProgramLauncher<'a> {
         if !self.is_linked() {
             plan.announce(format!("link {} to {}", self.link.display(), self.program.display()));
         }
-        let script = SCRIPT.replacen("LINK", &shell_path(self.link)?, 1);
+        let script = script_for(self.link)?;
         Ok(plan.write_with_mode(self.script, &script, 0o700, "a launcher that outlasts upgrades")?)
     }
 

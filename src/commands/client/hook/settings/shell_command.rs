@@ -24,10 +24,11 @@ impl CommandKind {
     pub(in crate::commands::client::hook) fn of(line: &str, agent: CodingAgent, own_program: &str) -> Self {
         let is_program = |word: &str| word == own_program || word.rsplit('/').next() == Some("aep-relay");
         let starts_hook = |words: &[String]| matches!(words, [program, verb, name, ..] if is_program(program) && verb == "hook" && name == agent.name());
-        if !has_operator(without_guard(line)) && starts_hook(&command_words(line)) {
+        let command = bare_command(line);
+        if !has_operator(&command) && starts_hook(&command_words(line)) {
             return Self::Ours;
         }
-        let parts = line.split(|character: char| " \t'\"".contains(character) || OPERATORS.contains(character));
+        let parts = command.split(|character: char| " \t'\"".contains(character) || OPERATORS.contains(character));
         let words: Vec<String> = parts.filter(|part| !part.is_empty()).map(str::to_owned).collect();
         if words.windows(3).any(starts_hook) { Self::Wrapper } else { Self::Unrelated }
     }
@@ -35,27 +36,54 @@ impl CommandKind {
 
 /// Returns the program and the arguments of one of our commands.
 pub(in crate::commands::client) fn command_words(line: &str) -> Vec<String> {
-    shlex::split(without_guard(line)).unwrap_or_default()
+    shlex::split(&bare_command(line)).unwrap_or_default()
 }
 
-fn without_guard(line: &str) -> &str {
-    let mut guards = USERS_GUARDS.into_iter().chain([FAILURE_GUARD]);
-    guards.find_map(|guard| line.strip_suffix(guard)).unwrap_or(line)
+/// Returns whether a command ends in our guard or in one of the user's.
+pub(in crate::commands::client) fn has_guard(line: &str) -> bool {
+    before_guard(&without_comments(line)).is_some()
+}
+
+/// Returns a command without its comments and its guard.
+pub(in crate::commands::client::hook) fn bare_command(line: &str) -> String {
+    let code = without_comments(line);
+    before_guard(&code).unwrap_or(&code).to_owned()
+}
+
+fn before_guard(code: &str) -> Option<&str> {
+    USERS_GUARDS.into_iter().chain([FAILURE_GUARD]).find_map(|guard| code.strip_suffix(guard))
+}
+
+fn without_comments(line: &str) -> String {
+    let mut code = line.to_owned();
+    while let Some(start) = find_unquoted(&code, |character, starts_word| character == '#' && starts_word) {
+        let end = code[start..].find('\n').map_or(code.len(), |length| start + length);
+        code.replace_range(start..end, "");
+    }
+    code.trim().to_owned()
 }
 
 /// Returns whether the shell would run a further command or redirect a stream.
 fn has_operator(line: &str) -> bool {
+    find_unquoted(line, |character, _| OPERATORS.contains(character)).is_some()
+}
+
+/// Finds the first wanted character that is neither quoted nor escaped. `is_wanted` also learns whether the character
+/// starts a word.
+fn find_unquoted(line: &str, is_wanted: impl Fn(char, bool) -> bool) -> Option<usize> {
     let mut quote = None;
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
+    let mut starts_word = true;
+    let mut characters = line.char_indices();
+    while let Some((at, character)) = characters.next() {
         match (quote, character) {
             (Some(open), _) if open == character => quote = None,
             (Some('\''), _) => {}
             (_, '\\') => drop(characters.next()),
             (None, '\'' | '"') => quote = Some(character),
-            (None, _) if OPERATORS.contains(character) => return true,
+            (None, _) if is_wanted(character, starts_word) => return Some(at),
             _ => {}
         }
+        starts_word = " \t\n;&|(".contains(character);
     }
-    false
+    None
 }
