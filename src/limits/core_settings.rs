@@ -20,10 +20,6 @@ pub(crate) const LONG_FRAMES_BYTES_MAX: usize = 8 << 20;
 const COMPRESSED_CONNECTION_BYTES: usize = 128;
 /// The memory of the history thread: SQLite's cache, the index entries that wait to be written, and cached names.
 const HISTORY_BYTES: usize = 64 << 20;
-/// The tables of open questions together have `AEP_BUFFER_BYTES` divided by this.
-const QUESTIONS_SHARE: usize = 32;
-/// The smallest table of open questions. The budget counts this much as part of a core's overhead.
-const QUESTION_TABLE_BYTES_MIN: usize = 128 << 10;
 
 /// The values of the settings that were added after [`Limits`] was released.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,7 +96,6 @@ impl AllLimits {
     /// Adds up the memory that all limits allow.
     pub(crate) fn memory_budget(&self, cores: usize) -> MemoryBudget {
         let mut budget = self.released.memory_budget(cores);
-        budget.items.push(("open questions", (self.question_table_bytes(cores) - QUESTION_TABLE_BYTES_MIN) * cores));
         if self.core.compression {
             let per_core = self.core.compression_bytes();
             let connections = COMPRESSED_CONNECTION_BYTES * self.released.connections_max;
@@ -113,13 +108,6 @@ impl AllLimits {
             budget.items.push(("deduplication of tracked events", self.core.session_dedup_bytes_max));
         }
         budget
-    }
-}
-
-impl Limits {
-    /// Returns the size of one core's table of open questions.
-    pub(crate) fn question_table_bytes(&self, cores: usize) -> usize {
-        (self.replay_bytes_max / QUESTIONS_SHARE / cores).max(QUESTION_TABLE_BYTES_MIN)
     }
 }
 

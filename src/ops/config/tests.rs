@@ -373,15 +373,9 @@ fn unset_totals_grow_with_the_memory_budget() {
         assert_eq!((limits.sessions_max, limits.delivery_bytes_max), (500, 64 << 20), "{memory}");
     }
     // An explicit limit is kept, and the others grow only as far as the rest of the budget allows.
-    let beside = resolve("2", "64GiB", "--buffer-bytes=54GiB");
+    let beside = resolve("2", "64GiB", "--buffer-bytes=56GiB");
     assert!(((1 << 30)..(2 << 30)).contains(&beside.remembered_bytes_max), "{}", beside.remembered_bytes_max);
     assert_eq!(within("512GiB", &[]).limits.connections_max, MACHINE.connections(2));
-}
-
-#[test]
-fn the_memory_budget_includes_the_open_questions() {
-    let total = |buffers| within("8GiB", &[buffers]).budget().total_bytes();
-    assert_eq!(total("--buffer-bytes=2GiB") - total("--buffer-bytes=1GiB"), (1024 + 32) << 20);
 }
 
 #[test]
