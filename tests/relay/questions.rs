@@ -12,7 +12,8 @@ use crate::support::routing::expect_routed;
 use crate::support::*;
 
 const TERMINAL: &str = r#"{"respond_via":["oob"]}"#;
-const BACK_TO_SCHEMA_5: &str = "DROP TABLE question; DROP TABLE question_state; PRAGMA user_version = 5";
+const BACK_TO_SCHEMA_5: &str =
+    "DROP TABLE question; DROP TABLE question_state; DROP TABLE spent_call; PRAGMA user_version = 5";
 
 /// How a relay's events reach the next one.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -398,6 +399,19 @@ fn the_result_of_a_call_that_closed_a_question_closes_no_later_one_after_a_resta
     publish_each(&relay, &[event("s", 9).kind("attention.resolved").text("subject", "second")]);
     site.stop(relay);
     assert_eq!(ids(&site.start(2, |_| {}), &[]), ["third"]);
+}
+
+#[test]
+fn a_restart_remembers_a_call_that_closed_the_only_question() {
+    let site = Site::new(Restart::History);
+    let relay = site.start(2, |_| {});
+    ask_and_move(&relay, 1, "first");
+    publish_each(&relay, &[event("s", 3).kind("tool.requested").id("call")]);
+    site.stop(relay);
+    let relay = site.start(3, |_| {});
+    ask_and_move(&relay, 4, "second");
+    publish_each(&relay, &[event("s", 6).kind("tool.completed").text("cause", "call")]);
+    assert_eq!(ids(&relay, &[]), ["second"]);
 }
 
 #[test]

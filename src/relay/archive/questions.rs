@@ -73,6 +73,11 @@ impl<'a> QuestionReader<'a> {
     fn read_all(&mut self, database: &HistoryDatabase, tables: &mut [&mut QuestionTable]) -> HistoryResult<()> {
         let loss = database.question_loss()?;
         tables.iter_mut().for_each(|table| table.add_loss(loss));
+        for (session, key) in database.spent_calls()? {
+            if let Some(table) = tables.get_mut(usize::from(self.filters.shared.owners.owner_of(&*session).0)) {
+                table.restore_spent_call(&session, key);
+            }
+        }
         let mut sessions: BTreeMap<Option<Arc<str>>, SessionRows> = BTreeMap::new();
         for row in database.question_rows()? {
             sessions.entry(row.session.clone()).or_default().insert(row.arrival, row);

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 
 use super::rules::{EventRole, given, named_ids, run_of};
+use crate::relay::buffer::agent_hash;
 use crate::relay::event::{Attribute, Event, Position};
 
 /// The endings that one owner remembers. The oldest are forgotten first.
@@ -15,8 +16,8 @@ enum Ended<'a> {
     Question(&'a str),
     Run(&'a str),
     Session,
-    /// The wait of a question that named no call, by this call.
-    Wait(&'a str),
+    /// The wait of a question that named no call, by the call with this [`call_key`].
+    Wait(u64),
 }
 
 #[derive(Debug)]
@@ -26,6 +27,11 @@ struct Ending {
     /// The hash of an [`Ended`].
     what: u64,
     at: Option<Position>,
+}
+
+/// Returns a hash of a tool event's id that is the same in every process.
+pub(super) fn call_key(id: &str) -> u64 {
+    agent_hash(id)
 }
 
 #[derive(Debug, Default)]
@@ -54,11 +60,17 @@ impl RecentEndings {
     /// Records that a tool event ends a wait. Returns false if an event of the same call has already ended one.
     pub(super) fn spend_call(&mut self, event: &Event<'_>) -> bool {
         let cause = given(event, Attribute::Cause).unwrap_or(event.id());
-        let is_spent = self.matching(event, [Ended::Wait(event.id()), Ended::Wait(cause)]).next().is_some();
+        let waits = [event.id(), cause].map(|id| Ended::Wait(call_key(id)));
+        let is_spent = self.matching(event, waits).next().is_some();
         if !is_spent {
-            self.push(event, Ended::Wait(event.id()));
+            self.push(event, waits[0]);
         }
         !is_spent
+    }
+
+    /// Remembers a call that ended a wait before a restart.
+    pub(super) fn restore_call(&mut self, session: &str, key: u64) {
+        self.push_at(Some(session), None, Ended::Wait(key));
     }
 
     pub(super) fn forget(&mut self, session: &str) {
@@ -67,11 +79,15 @@ impl RecentEndings {
     }
 
     fn push(&mut self, event: &Event<'_>, what: Ended<'_>) {
+        self.push_at(event.session(), event.position(), what);
+    }
+
+    fn push_at(&mut self, session: Option<&str>, at: Option<Position>, what: Ended<'_>) {
         if self.entries.len() == ENDINGS_MAX {
             self.entries.pop_front();
         }
-        let session = self.hasher.hash_one(event.session());
-        self.entries.push_back(Ending { session, what: self.hasher.hash_one(what), at: event.position() });
+        let session = self.hasher.hash_one(session);
+        self.entries.push_back(Ending { session, what: self.hasher.hash_one(what), at });
     }
 
     fn matching<const N: usize>(&self, event: &Event<'_>, wanted: [Ended<'_>; N]) -> impl Iterator<Item = &Ending> {

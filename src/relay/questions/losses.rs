@@ -33,6 +33,13 @@ impl QuestionLosses {
         self.widen(None, "", loss);
     }
 
+    /// Turns the losses that hold a session's name into losses in any session.
+    pub(super) fn forget_name(&mut self, session: &str) {
+        let name = &session[..session.floor_char_boundary(PREFIX_BYTES_MAX)];
+        let named: Vec<_> = self.0.extract_if(.., |_, known| known.prefix == name).collect();
+        named.into_iter().for_each(|(_, known)| self.add_anywhere(known.loss));
+    }
+
     fn widen(&mut self, key: Option<u64>, name: &str, loss: QuestionLoss) {
         let known = self.0.entry(key).or_insert_with(|| PrefixLoss { prefix: name.to_owned(), loss });
         known.loss = known.loss.merged(loss);

@@ -24,11 +24,15 @@ use crate::relay::event::{Batch, Capture, Event, Fingerprinter, Parser};
 use crate::relay::filter::grants::GrantList;
 use crate::store::history::{QuestionChange, QuestionLoss};
 use claims::{SessionClaim, UnclaimedSessions};
-use endings::RecentEndings;
+use endings::{RecentEndings, call_key};
 use entries::{QuestionEntries, bytes_of};
 use losses::QuestionLosses;
 use rules::{EventEffect, EventRole, LOSS_MS, Question, QuestionStage};
 
+/// The tables of all owners together have `AEP_BUFFER_BYTES` divided by this. The memory budget excludes them, because
+/// counting them would lower the other limits of released configurations.
+const BUFFER_SHARE: usize = 32;
+const TABLE_BYTES_MIN: usize = 128 << 10;
 /// An event that exceeds its principal's limit divided by this is kept without its payload.
 const EVENT_SHARE: usize = 4;
 /// Maximum questions of one session, which limits the work for each of its events. Above it, the oldest is dropped.
@@ -91,7 +95,7 @@ impl QuestionTable {
             unclaimed,
             phase: TablePhase::Restoring,
             checks: 0,
-            bytes_max: limits.question_table_bytes(cores),
+            bytes_max: (limits.replay_bytes_max / BUFFER_SHARE / cores).max(TABLE_BYTES_MIN),
             losses: QuestionLosses::default(),
             dropped: 0,
             is_changed: true,
@@ -170,10 +174,16 @@ impl QuestionTable {
         if let Some(&question) = candidates.first() {
             self.record(QuestionChange::CallApplied { question, call: event_arrival });
             if self.endings.spend_call(event) && is_new {
+                self.record(QuestionChange::CallSpent { question, key: call_key(event.id()) });
                 self.close_likeliest(&candidates, event);
             }
         }
         is_update
+    }
+
+    /// Remembers a [`QuestionChange::CallSpent`] from before a restart.
+    pub(crate) fn restore_spent_call(&mut self, session: &str, key: u64) {
+        self.endings.restore_call(session, key);
     }
 
     /// Closes the candidate that fits a tool call best.
@@ -231,13 +241,15 @@ impl QuestionTable {
         let publisher = question.publisher;
         let limit = self.limit_of(publisher);
         let fits = bytes_of(&question) <= limit;
+        // A restore has no clock, but what had expired before this question was asked is expired now.
+        let now_ms = self.phase.now_ms().unwrap_or(question.asked_ms.max(0).unsigned_abs());
         self.entries.insert(arrival, question);
         self.is_changed = true;
         if !fits {
             self.evict(arrival);
         }
         while self.entries.bytes_of(publisher) > limit
-            && let Some(next) = self.entries.first_to_drop(publisher, self.phase.now_ms().unwrap_or(0))
+            && let Some(next) = self.entries.first_to_drop(publisher, now_ms)
         {
             self.evict(next);
         }
@@ -283,6 +295,7 @@ impl QuestionTable {
     /// Forgets a session. Returns whether it had questions.
     pub(crate) fn erase(&mut self, session: &str) -> bool {
         self.endings.forget(session);
+        self.losses.forget_name(session);
         let arrivals: Vec<u64> = self.entries.of_session(session).map(|(arrival, _)| arrival).collect();
         let had_questions = !arrivals.is_empty();
         self.close_all(arrivals);

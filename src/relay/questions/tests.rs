@@ -262,6 +262,30 @@ fn expired_questions_are_dropped_before_an_older_open_one() {
 }
 
 #[test]
+fn a_restore_drops_expired_questions_before_an_older_open_one() {
+    let mut fixture = Fixture::with(&[ASK]);
+    fixture.table.phase = TablePhase::Restoring;
+    let expired = r#""type":"attention.requested","id":"old","data":{"expires_at":"2001-01-01T00:00:00Z"}"#;
+    (0..200).for_each(|number| fixture.apply(&format!("s{number}"), 0, expired));
+    fixture.table.note_time(NOW);
+    assert!(fixture.count_of(0) < 200, "the table has overflowed");
+    assert_eq!(fixture.open(), ["q"]);
+    assert!(!fixture.is_incomplete(NOW));
+}
+
+#[test]
+fn erasing_a_session_removes_its_name_from_the_losses_but_keeps_the_warning() {
+    let mut fixture = Fixture::new();
+    for number in 0..=SESSION_QUESTIONS_MAX {
+        fixture.apply("private-name", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
+    }
+    assert!(format!("{:?}", fixture.table.losses).contains("private-name"));
+    fixture.table.erase("private-name");
+    assert!(!format!("{:?}", fixture.table.losses).contains("private-name"));
+    assert!(fixture.is_incomplete(NOW));
+}
+
+#[test]
 fn a_restore_keeps_what_the_principals_held_in_any_order() {
     let mut fixture = Fixture::new();
     fixture.flood(1, 200);

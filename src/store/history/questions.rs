@@ -13,6 +13,9 @@ use super::by_arrival::ScannedEvent;
 use super::query::IndexQuery;
 use super::rows::{EventPlace, HistoryResult, Placement, clamped, unsigned};
 
+/// The rows that `spent_call` keeps. The oldest are deleted first.
+const SPENT_CALLS_MAX: i64 = 1024;
+
 /// Summarizes the open questions that a table has dropped. The default stands for none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct QuestionLoss {
@@ -44,6 +47,12 @@ pub(crate) enum QuestionChange {
     CallApplied {
         question: u64,
         call: u64,
+    },
+    /// A tool call has closed a question of this question's session, so its result must close none. `key` is a hash
+    /// of the call's id. This must precede the `Closed` of `question`.
+    CallSpent {
+        question: u64,
+        key: u64,
     },
     Lost(QuestionLoss),
 }
@@ -107,6 +116,13 @@ impl HistoryDatabase {
         Ok(rows.collect::<rusqlite::Result<_>>()?)
     }
 
+    /// Returns the session and key of each recent [`QuestionChange::CallSpent`], oldest first, unless it was erased.
+    pub(crate) fn spent_calls(&self) -> HistoryResult<Vec<(Arc<str>, u64)>> {
+        let mut select = self.connection.prepare("SELECT session, call FROM spent_call ORDER BY number")?;
+        let rows = select.query_map([], |row| Ok(self.name_of(unsigned(row, 0)?)?.zip(Some(unsigned(row, 1)?))))?;
+        Ok(rows.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()?)
+    }
+
     /// Returns the recorded loss, unless its requests have expired.
     pub(crate) fn question_loss(&self) -> HistoryResult<QuestionLoss> {
         let loss = self.connection.query_row("SELECT lost_arrival, lost_until_ms FROM question_state", [], |row| {
@@ -129,6 +145,12 @@ impl HistoryDatabase {
             QuestionChange::CallApplied { question, call } => {
                 let update = "UPDATE question SET applied_call = ?2 WHERE arrival = ?1 AND applied_call < ?2";
                 self.connection.prepare_cached(update)?.execute([question.cast_signed(), call.cast_signed()])?;
+            }
+            QuestionChange::CallSpent { question, key } => {
+                let insert = "INSERT INTO spent_call SELECT NULL, session, ?2 FROM question WHERE arrival = ?1";
+                self.connection.prepare_cached(insert)?.execute([question.cast_signed(), key.cast_signed()])?;
+                let delete = "DELETE FROM spent_call WHERE number <= (SELECT max(number) FROM spent_call) - ?1";
+                self.connection.prepare_cached(delete)?.execute([SPENT_CALLS_MAX])?;
             }
             QuestionChange::Lost(loss) => {
                 let loss = loss.merged(self.question_loss()?);

@@ -167,6 +167,7 @@ const QUESTIONS: &str = "
         UPDATE question SET applied_call = max(applied_call, old.applied_call)
         WHERE arrival = (SELECT min(arrival) FROM question WHERE session = old.session);
     END;
+    CREATE TABLE spent_call (number INTEGER PRIMARY KEY, session INTEGER NOT NULL, call INTEGER NOT NULL) STRICT;
     CREATE TABLE question_state (
         is_listed INTEGER NOT NULL,
         lost_arrival INTEGER NOT NULL,

@@ -9,6 +9,7 @@ use super::*;
 const DOWNGRADE_TO_SCHEMA_4: &str = "
     DROP TABLE question;
     DROP TABLE question_state;
+    DROP TABLE spent_call;
     DROP INDEX erasure_by_last_arrival;
     ALTER TABLE erasure DROP COLUMN owner_key;
     ALTER TABLE erasure DROP COLUMN owner_core;

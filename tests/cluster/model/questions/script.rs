@@ -84,17 +84,17 @@ impl Script {
         self.session = self.any_session();
         match self.random.below(150) {
             0 => {
-                // A snapshot does not remember what has ended in an evicted session, so no late event may follow.
+                // A snapshot does not remember what has ended in an evicted session, so no late event may follow,
+                // and no result of a call that may have closed a question.
                 for emitter in self.emitters.values_mut() {
                     emitter.sent.clear();
                     emitter.delayed.clear();
+                    emitter.calls.clear();
                 }
-                self.forget_calls();
                 Operation::Restart(Shape::pick(&mut self.random))
             }
             1 if self.day % 2 == 1 => {
                 self.emitters.values_mut().for_each(|emitter| emitter.sent.clear());
-                self.forget_calls();
                 Operation::Kill(Shape::pick(&mut self.random))
             }
             2 => {
@@ -105,12 +105,6 @@ impl Script {
             8..45 => Operation::List(self.query()),
             _ => Operation::Publish(self.batch()),
         }
-    }
-
-    /// Ends all calls without a result. A restarted relay can forget that a call has already closed a question, and
-    /// then lets its result close another.
-    fn forget_calls(&mut self) {
-        self.emitters.values_mut().for_each(|emitter| emitter.calls.clear());
     }
 
     fn any_session(&mut self) -> String {
