@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Sender};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -337,11 +337,15 @@ impl TerminalAgent {
         wait_until(text, || self.screen().contains(text));
     }
 
-    /// Accepts the terminal's prompt. An agent ignores keys for a moment after it has drawn one.
+    /// Accepts the terminal's prompt. An agent ignores keys for a moment after it has drawn one, and Codex draws none
+    /// until a second after the last key.
     pub fn press_enter_until(&mut self, file: &str) {
+        let mut pressed: Option<Instant> = None;
         wait_until("the command has run", || {
-            self.press("\r");
-            thread::sleep(Duration::from_millis(250));
+            if pressed.is_none_or(|pressed| pressed.elapsed() > Duration::from_millis(1500)) {
+                self.press("\r");
+                pressed = Some(Instant::now());
+            }
             self.project.join(file).exists()
         });
     }

@@ -56,6 +56,33 @@ fn the_real_codex_asks_nobody_about_a_request_that_another_hook_decides() {
     run_in_network_namespace(another_hook_decides);
 }
 
+#[test]
+#[ignore = "needs Codex and network namespaces"]
+fn a_question_of_the_real_codex_moves_to_the_terminal_if_a_background_process_is_killed() {
+    run_in_network_namespace(killed_processes);
+}
+
+fn killed_processes() {
+    let (mut codex, model, _daemon) = start("", |_| {});
+    for (name, flag) in [("sharer", "--share-question"), ("listener", "--listen-for=")] {
+        model.reply(append(name));
+        next_shared_question(&mut codex, name);
+        let home = codex.home.0.to_str().unwrap().to_owned();
+        let has_flag_last = |process: &PathBuf| {
+            let line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
+            line.contains(&home) && line.split_terminator('\0').next_back().is_some_and(|last| last.starts_with(flag))
+        };
+        let processes = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().path());
+        for process in processes.filter(has_flag_last) {
+            Command::new("kill").arg("-KILL").arg(process.file_name().unwrap()).status().unwrap();
+        }
+        assert_eq!(codex.next("attention.resolved")["data"]["respond_via"], json!(["oob"]), "{name}");
+        codex.press_enter_until(name);
+        assert_eq!(codex.next("attention.resolved")["data"]["via"], "oob");
+        codex.next("tool.completed");
+    }
+}
+
 fn first_answer_wins() {
     let (mut codex, model, _daemon) = start("", |_| {});
     let url = format!("http://{}/#token={TOKEN}", codex.relay.address());
@@ -193,8 +220,11 @@ fn another_hook_decides() {
     let (mut codex, model, _daemon) = start("", |home| {
         let path = home.0.join(".codex/hooks.json");
         let mut settings: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        let decision = json!({"hookEventName": "PermissionRequest", "decision": {"behavior": "allow"}});
-        let command = format!("if grep -q trusted; then echo '{}'; fi", json!({"hookSpecificOutput": decision}));
+        let decide = |behavior: &str| {
+            let decision = json!({"hookEventName": "PermissionRequest", "decision": {"behavior": behavior}});
+            format!("echo '{}'", json!({"hookSpecificOutput": decision}))
+        };
+        let command = format!("case $(cat) in *trusted*) {};; *forbidden*) {};; esac", decide("allow"), decide("deny"));
         let own = json!({"hooks": [{"type": "command", "command": command}]});
         settings["hooks"]["PermissionRequest"].as_array_mut().unwrap().push(own);
         fs::write(path, settings.to_string()).unwrap();
@@ -202,13 +232,18 @@ fn another_hook_decides() {
     codex.pretend_absence();
     model.reply(append("trusted"));
     codex.next("tool.completed");
+    model.reply(append("forbidden"));
     model.reply(append("other"));
     let question = next_shared_question(&mut codex, "echo other");
+    // The denied call never ends, and its process must not take this request for its own, however long it waits.
+    thread::sleep(Duration::from_secs(3));
     codex.answer(&question, "allow");
     codex.next("tool.completed");
+    model.reply(final_message());
+    codex.next("run.finished");
     codex.expect_types(
-        "session.started run.started tool.requested tool.completed tool.requested attention.requested \
-         control.accepted attention.answered attention.resolved tool.completed",
+        "session.started run.started tool.requested tool.completed tool.requested tool.requested attention.requested \
+         control.accepted attention.answered attention.resolved tool.completed run.finished",
     );
 }
 

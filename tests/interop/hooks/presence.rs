@@ -85,10 +85,11 @@ fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() 
     let terminal = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     terminal.set_idle(600);
     let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
-    let directory = scratch_directory("codex");
-    fs::create_dir(directory.join("app-server-control")).unwrap();
-    let _silent = UnixListener::bind(directory.join("app-server-control/app-server-control.sock")).unwrap();
-    symlink(&directory, setup.home.0.join(".codex")).unwrap();
+    let socket = system_scratch("codex.sock");
+    let silent = UnixListener::bind(&socket).unwrap();
+    let directory = setup.home.0.join(".codex/app-server-control");
+    fs::create_dir_all(&directory).unwrap();
+    symlink(&socket, directory.join("app-server-control.sock")).unwrap();
     let mut call = permission("ls");
     call["hook_event_name"] = "PreToolUse".into();
     daemon.run(&call);
@@ -97,7 +98,9 @@ fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() 
     assert_eq!(setup.events()[1]["data"]["respond_via"], json!(["control"]));
     setup.answer(&setup.events()[1], &json!({"option": "allow"}));
     assert!(waiting.finish().contains(r#""behavior":"allow""#));
-    fs::remove_dir_all(directory).unwrap();
+    silent.set_nonblocking(true).unwrap();
+    silent.accept().expect("the hook has tried the daemon");
+    fs::remove_file(socket).unwrap();
 }
 
 #[test]

@@ -41,7 +41,8 @@ fn only_a_key_after_a_question_in_the_terminal_is_a_reaction() {
         agent.press_key();
         wait_until("the reaction is reported", || reports(&setup) == [true]);
         assert_eq!(setup.events().last().unwrap()["capture"], "metadata");
-        // The key may have been the answer, so leaving afterwards is no reason to ring.
+        // The key has approved a command, so leaving afterwards is no reason to ring.
+        agent.start_command();
         agent.set_idle(600);
         thread::sleep(MONITOR_TIME);
         assert_eq!(reports(&setup), [true], "{name}");
@@ -89,16 +90,35 @@ fn the_notification_of_claude_code_is_no_new_question_after_a_reaction() {
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn input_to_gemini_cli_is_a_reaction_only_if_a_command_starts() {
+fn input_that_starts_no_command_only_puts_the_notification_off() {
     let setup = Setup::new("gemini-cli");
     let mut agent = start(&setup, "gemini", "BeforeAgent");
     agent.start_command();
     agent.run(&hook("Notification", json!({"notification_type": "ToolPermission", "message": "Confirm"})));
-    // This is how the terminal's reply to a query looks.
+    // This is how a focus report or the terminal's reply to a query looks.
+    agent.set_idle(0);
+    wait_until("the input is reported", || reports(&setup) == [true]);
+    agent.set_idle(31);
+    wait_until("the absence is reported", || reports(&setup) == [true, false]);
     agent.set_idle(0);
     thread::sleep(MONITOR_TIME);
-    assert_eq!(reports(&setup), [false; 0]);
+    assert_eq!(reports(&setup), [true, false]);
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn one_command_counts_as_the_answer_to_only_one_of_two_questions() {
+    let setup = Setup::new("codex");
+    let mut agent = start(&setup, "codex", "UserPromptSubmit");
+    for command in ["first", "second"] {
+        agent.start_hook(&permission(command), "--wait-while-away").expect_no_decision("at the terminal");
+    }
     agent.press_key();
     agent.start_command();
     wait_until("the reaction is reported", || reports(&setup) == [true]);
+    agent.set_idle(31);
+    wait_until("the absence is reported", || setup.events().last().unwrap()["data"]["at_desk"] == false);
+    let events = setup.events();
+    assert_eq!(events.last().unwrap()["subject"], events[2]["id"]);
+    assert_eq!(reports(&setup), [true]);
 }

@@ -78,7 +78,9 @@ impl SimulatedAgent {
 
     /// Starts a command that runs until the terminal is closed.
     pub(super) fn start_command(&mut self) {
-        writeln!(self.commands, "while kill -0 $PPID; do sleep 1; done").unwrap();
+        let started = self.directory.join(format!("command{}", fs::read_dir(&self.directory).unwrap().count()));
+        writeln!(self.commands, "touch '{}'; while kill -0 $PPID; do sleep 1; done", started.display()).unwrap();
+        wait_until("the command has started", || started.exists());
     }
 
     pub(super) fn set_idle(&self, seconds: u32) {

@@ -18,6 +18,8 @@ use crate::commands::connection::connect_unix;
 
 /// The longest time that one [`CodexDaemon::poll`] reads, if messages keep arriving.
 const POLL_TIME_MAX: Duration = Duration::from_millis(100);
+/// How long a denial waits for the daemon to take its reason. The terminal can still approve in that time.
+const STEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The notifications that stream a turn's output.
 const UNWANTED_NOTIFICATIONS: [&str; 5] = [
     "item/agentMessage/delta",
@@ -78,7 +80,6 @@ pub(super) struct ApprovalRequest {
     pub(super) id: OwnedValue,
     pub(super) kind: ApprovalKind,
     pub(super) parameters: MessageParameters,
-    pub(super) received: Instant,
 }
 
 /// A connection that follows one thread.
@@ -146,7 +147,7 @@ impl CodexDaemon {
                 "expectedTurnId": request.parameters.turn_id,
                 "input": [{"type": "text", "text": reason}],
             });
-            let _denied_without_reason = self.call("turn/steer", &message, Instant::now() + self.timeout);
+            let _denied_without_reason = self.call("turn/steer", &message, Instant::now() + STEER_TIMEOUT);
         }
         self.send(&json!({"id": id, "result": result}))?;
         let deadline = Instant::now() + self.timeout;
@@ -201,7 +202,7 @@ impl CodexDaemon {
             _ if parameters.thread_id.as_ref() != Some(&self.thread) => {}
             (Some(id), Some(method)) => {
                 if let Some(kind) = approval_kind(method, &parameters).filter(|_| !self.is_pending(&id)) {
-                    self.pending.push(ApprovalRequest { id, kind, parameters, received: Instant::now() });
+                    self.pending.push(ApprovalRequest { id, kind, parameters });
                 }
             }
             (None, Some("serverRequest/resolved")) => {

@@ -35,6 +35,7 @@ const SLOW_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Acknowledgements that are kept in order to repeat them when a command is retried.
 const ACKS_MAX: usize = 64;
 
+pub(super) const STOPPED: &str = "the process that receives answers has stopped";
 const WATCH_ONLY: &str = "the relay has no token, so it accepts no answers; start it with --token-file";
 
 /// Starts the session's listener unless it is running. The caller holds the session's lock.
@@ -230,7 +231,6 @@ impl AnswerListener<'_> {
 
     /// Returns why a question that awaits an answer must be closed, if it must.
     fn end_of(&self, open: &OpenQuestion) -> Option<QuestionEnd<'static>> {
-        const STOPPED: &str = "the process that receives answers has stopped";
         const TOO_SLOW: &str = "the relay was too slow";
         if open.stage == QuestionStage::Queued {
             return (!self.files.is_waiting(&open.id)).then_some(QuestionEnd::Unreachable(TOO_SLOW));
@@ -243,6 +243,8 @@ impl AnswerListener<'_> {
                 let is_due = served.hold_deadline.is_some_and(|deadline| Instant::now() >= deadline);
                 (is_due && self.commands.is_empty()).then_some(QuestionEnd::Unattended)
             }
+            // The terminal still asks.
+            _ if open.is_shared => Some(QuestionEnd::HandedOver(STOPPED)),
             _ => Some(QuestionEnd::Dismissed(STOPPED)),
         }
     }

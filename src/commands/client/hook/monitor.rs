@@ -19,20 +19,14 @@ use super::process::{AgentProcess, KnownClient, SessionProcesses};
 use super::session::{LockedSession, SessionFiles};
 use super::{HookResult, watchdog};
 use crate::commands::client::link::RelayLink;
-use crate::ops::config::{CodingAgent, Config, HookCommand};
+use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
 
 /// Without `--wait-while-away`, the time without input after which the user has left the desk.
 const AWAY_AFTER: Duration = Duration::from_secs(30);
 
-/// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes. For a
-/// question of Gemini CLI, returns them with the agent's children, which [`report_presence`] needs.
+/// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes.
 pub(super) fn processes_of(input: &HookInput<'_>) -> Option<SessionProcesses> {
-    if input.agent == CodingAgent::GeminiCli && input.name == "Notification" {
-        let mut processes = AgentProcess::find(input)?.into_session_processes();
-        processes.note_children();
-        return Some(processes);
-    }
     if !matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") || !input.subagent().is_empty() {
         return None;
     }
@@ -89,13 +83,7 @@ fn report_presence(session: &mut LockedSession<'_>, terminals: &mut Option<Agent
         *terminals = None;
         return;
     };
-    let Some(last_input) = terminals.get_or_insert_with(|| AgentTerminals::of_session(processes)).last_input() else {
-        return;
-    };
-    // Gemini CLI asks its terminal for the background colour every minute, and the reply looks like a key. So input
-    // counts only if a command starts after it. After any other answer, the next hook closes the question.
-    let has_started_command = || last_input.elapsed().unwrap_or_default() < AWAY_AFTER && processes.has_new_child();
-    if command.agent != CodingAgent::GeminiCli || has_started_command() {
+    if let Some(last_input) = terminals.get_or_insert_with(|| AgentTerminals::of_session(processes)).last_input() {
         session.report_presence(last_input, command.away_after.unwrap_or(AWAY_AFTER));
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
+use serde::{Deserialize, Serialize};
 
 use super::process::{SessionProcesses, codex_terminals};
 use crate::ops::platform::is_linux;
@@ -15,6 +16,15 @@ use crate::ops::platform::is_linux;
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Linux records only the first input in each such period of the clock.
 const PERIOD_SECONDS: u64 = 8;
+
+/// The state of the desk when a question was asked.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct DeskState {
+    /// Input after this time is a reaction to the question.
+    pub(super) last_input: SystemTime,
+    /// The ids of the agent's child processes. Another child may be the approved command.
+    pub(super) children: Vec<u32>,
+}
 
 /// The terminals in which an agent's user types.
 pub(super) struct AgentTerminals {

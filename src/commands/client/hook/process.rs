@@ -34,9 +34,6 @@ pub(super) struct SessionProcesses {
     agent: ProcessIdentity,
     /// Whether the agent is Codex's daemon and was used from a terminal.
     has_clients: bool,
-    /// The agent's child processes at the last [`SessionProcesses::note_children`].
-    #[serde(default)]
-    children: Vec<u32>,
 }
 
 /// The last known client of Codex's daemon. All processes are searched only after it has exited.
@@ -79,14 +76,19 @@ impl AgentProcess {
         let mut arguments = self.process.arguments.iter().filter(|_| self.has_clients());
         let path = arguments.find_map(|argument| argument.trim_start_matches("--listen=").strip_prefix("unix://"))?;
         if path.is_empty() {
-            return Some(user_directory("CODEX_HOME", ".codex").ok()?.join(CODEX_SOCKET));
+            // This path can be too long for a socket's address. It is a link to a shorter one.
+            return fs::canonicalize(user_directory("CODEX_HOME", ".codex").ok()?.join(CODEX_SOCKET)).ok();
         }
         // A relative path starts at the daemon's working directory, which is not the hook's.
         Some(PathBuf::from(path)).filter(|path| path.is_absolute())
     }
 
+    pub(super) fn children(&self) -> Vec<u32> {
+        table::children(self.process.identity.pid)
+    }
+
     pub(super) fn into_session_processes(self) -> SessionProcesses {
-        SessionProcesses { has_clients: self.has_clients(), agent: self.process.identity, children: Vec::new() }
+        SessionProcesses { has_clients: self.has_clients(), agent: self.process.identity }
     }
 }
 
@@ -105,13 +107,8 @@ impl SessionProcesses {
         self.has_clients
     }
 
-    pub(super) fn note_children(&mut self) {
-        self.children = table::children(self.agent.pid);
-    }
-
-    /// Returns whether the agent runs a process that [`Self::note_children`] has not seen.
-    pub(super) fn has_new_child(&self) -> bool {
-        table::children(self.agent.pid).iter().any(|child| !self.children.contains(child))
+    pub(super) fn children(&self) -> Vec<u32> {
+        table::children(self.agent.pid)
     }
 
     pub(super) fn has_agent_exited(&self) -> bool {

@@ -5,13 +5,13 @@
 mod text;
 
 use std::ops::Range;
-use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
 use super::content::ContentPolicy;
 use super::mapping::{DraftEvent, HookInput, json, prose_of, text_of};
 use super::origin;
+use super::presence::DeskState;
 use super::redaction::{TextKind, is_patch};
 use crate::commands::client::attributes::{attribute_text, readable_text};
 use crate::ops::config::CodingAgent;
@@ -33,8 +33,8 @@ pub(super) struct AgentQuestion {
     pub(super) event: DraftEvent,
     /// Why the question can be answered only in the agent's terminal, if that is so.
     pub(super) terminal_only: Option<&'static str>,
-    /// Input in the agent's terminal after this time is a reaction to the question.
-    pub(super) last_input: Option<SystemTime>,
+    /// Missing if the agent has no terminal.
+    pub(super) desk: Option<DeskState>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -170,7 +170,7 @@ impl AgentQuestion {
             data.raw(name, answers.as_bytes());
         }
         let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", text.filter(), json(data)) };
-        Self { event, terminal_only: None, last_input: None }
+        Self { event, terminal_only: None, desk: None }
     }
 
     fn form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use super::mapping::HookInput;
-use super::presence::AgentTerminals;
+use super::presence::{AgentTerminals, DeskState};
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::SessionFiles;
@@ -35,7 +35,7 @@ impl UserAbsence {
     }
 }
 
-/// Chooses a question's route, and notes in the question when the terminal last had input.
+/// Chooses a question's route, and notes the state of the desk in the question.
 pub(super) fn route(
     command: &HookCommand,
     input: &HookInput<'_>,
@@ -46,7 +46,9 @@ pub(super) fn route(
     let is_scripted = agent.as_ref().is_some_and(|agent| agent.has_no_prompt(input));
     let interactive = agent.filter(|_| !is_scripted);
     let mut terminals = interactive.as_ref().map(|agent| AgentTerminals::new(agent.terminals(), agent.has_clients()));
-    question.last_input = terminals.as_mut().and_then(AgentTerminals::mark);
+    let last_input = terminals.as_mut().and_then(AgentTerminals::mark);
+    let desk = last_input.zip(interactive.as_ref());
+    question.desk = desk.map(|(last_input, agent)| DeskState { last_input, children: agent.children() });
 
     if let Some(reason) = question.terminal_only {
         return QuestionRoute::Terminal(reason);
@@ -61,7 +63,7 @@ pub(super) fn route(
         return QuestionRoute::Terminal(SCRIPTED);
     }
     let Some(away_after) = command.away_after.filter(|_| !is_scripted) else { return QuestionRoute::Relay(None) };
-    let Some((terminals, since)) = terminals.zip(question.last_input) else {
+    let Some((terminals, since)) = terminals.zip(last_input) else {
         return QuestionRoute::Terminal(NO_TERMINAL);
     };
     // Claude Code is reported to show its prompt while the hook waits. If it does not, the next key brings it up.

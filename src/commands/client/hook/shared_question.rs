@@ -7,7 +7,7 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use simd_json::{OwnedValue, json};
@@ -15,6 +15,7 @@ use simd_json::{OwnedValue, json};
 use super::codex_daemon::{ApprovalKind, ApprovalRequest, CodexDaemon};
 use super::content::ContentPolicy;
 use super::mapping::{HookInput, prose_of, text_of};
+use super::presence::DeskState;
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::{AskedCall, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
@@ -37,7 +38,7 @@ const UNMATCHED: &str = "Codex's prompt asks something other than its hook repor
 struct QuestionHandover {
     socket: PathBuf,
     call: AskedCall,
-    last_input: Option<SystemTime>,
+    desk: Option<DeskState>,
 }
 
 /// Starts the background process for a question, if Codex's daemon can take its answer. Returns whether it did.
@@ -57,8 +58,7 @@ pub(super) fn hand_over(
         let call = session.claim_call(input, kind == ApprovalKind::McpTool)?;
         session.save().ok()?;
         drop(session);
-        let handover =
-            simd_json::to_string(&QuestionHandover { socket, call, last_input: question.last_input }).ok()?;
+        let handover = simd_json::to_string(&QuestionHandover { socket, call, desk: question.desk.clone() }).ok()?;
         let (reader, mut writer) = io::pipe().ok()?;
         watchdog::start_in_background("--share-question", reader.into()).ok()?;
         write!(writer, "{handover}\n{}", input.root.text).ok()
@@ -110,13 +110,13 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, call: &Aske
 pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let text = read_input()?;
     let (handover, payload) = text.split_once('\n').ok_or("the input is not from a hook")?;
-    let QuestionHandover { socket, call, last_input } = simd_json::from_slice(&mut handover.as_bytes().to_vec())?;
+    let QuestionHandover { socket, call, desk } = simd_json::from_slice(&mut handover.as_bytes().to_vec())?;
     let root = scan(payload.as_bytes()).map_err(|error| error.to_string())?.root;
     let mut input = HookInput::new(command, root)?;
     input.directory = call.directory.clone().or(input.directory);
     let policy = ContentPolicy::new(command, config);
     let mut question = AgentQuestion::of(&input, &policy).ok_or("the input is not a question")?;
-    question.last_input = last_input;
+    question.desk = desk;
     let files = SessionFiles::new(command, &input.session)?;
     let link = RelayLink::configured(&command.url, config);
     let shared = SharedQuestion { command, link, policy, files, input, call, question };
@@ -155,6 +155,7 @@ struct SharedQuestion<'a> {
 impl SharedQuestion<'_> {
     fn await_request(&self, daemon: &mut CodexDaemon) -> HookResult<RequestSearch> {
         let started = Instant::now();
+        let mut all_matched = started;
         loop {
             if daemon.poll().is_err() {
                 return Ok(RequestSearch::Failed(NO_DAEMON));
@@ -167,8 +168,14 @@ impl SharedQuestion<'_> {
             if daemon.has_turn_ended() || !session.has_call(&self.call) {
                 return Ok(RequestSearch::Over);
             }
-            let overdue = daemon.pending().iter().filter(|request| request.received.elapsed() > UNMATCHED_TIME);
-            if overdue.count() > session.questions().iter().filter(|open| open.is_unanswered()).count() {
+            // The counts differ for a moment while another question begins or ends.
+            let questions = session.questions().iter().filter(|open| open.is_unanswered()).count();
+            let mut items = daemon.pending().iter().map(|request| request.parameters.item_id.as_deref());
+            let may_be_ours =
+                items.any(|item| item.is_none_or(|item| item == self.call.item || !session.has_item(item)));
+            if !may_be_ours || daemon.pending().len() <= questions {
+                all_matched = Instant::now();
+            } else if all_matched.elapsed() > UNMATCHED_TIME {
                 return Ok(RequestSearch::Failed(UNMATCHED));
             }
             drop(session);
@@ -206,11 +213,16 @@ impl SharedQuestion<'_> {
         };
         let Ok(answer) = wait_for_answer(&self.files, &id, &mut end_elsewhere, &mut saved, || {}) else {
             self.send(&saved);
+            if self.files.lock(false)?.question(&id).is_some_and(OpenQuestion::awaits_answer) {
+                self.close(&id, &QuestionEnd::HandedOver(listener::STOPPED))?;
+            }
             return self.await_answer_in_terminal(daemon, request, &id);
         };
         let answer = value_at(&answer, 0).ok_or("the stored answer is not valid JSON")?;
         let is_allowed = text_of(answer, "option").as_deref() == Some("allow");
-        daemon.answer(request, is_allowed, prose_of(answer, "text").as_deref())
+        daemon
+            .answer(request, is_allowed, prose_of(answer, "text").as_deref())
+            .or_else(|_| self.leave_to_terminal(NO_DAEMON))
     }
 
     /// Closes a question that has moved to the terminal, once it is answered there.
@@ -223,8 +235,12 @@ impl SharedQuestion<'_> {
             thread::sleep(poll_interval(started));
             daemon.poll()?;
         }
+        self.close(id, &QuestionEnd::AnsweredInTerminal)
+    }
+
+    fn close(&self, id: &str, end: &QuestionEnd<'_>) -> HookResult<()> {
         let mut session = self.files.lock(false)?;
-        session.close_question(id, &QuestionEnd::AnsweredInTerminal);
+        session.close_question(id, end);
         let saved = session.save()?;
         drop(session);
         self.send(&saved);

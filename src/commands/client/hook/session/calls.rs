@@ -38,6 +38,11 @@ impl OpenToolCall {
         input.call_digest.as_ref() == Some(&self.digest) && input.word("tool_name").is_none_or(|tool| tool == self.tool)
     }
 
+    /// Returns the id by which Codex's daemon names the call.
+    fn item(&self) -> &str {
+        self.parent.as_ref().unwrap_or(&self.id)
+    }
+
     /// Returns whether a permission request of Codex may be about this call.
     fn is_asked_by(&self, input: &HookInput<'_>) -> bool {
         let is_same_place = input.is_codex_patch() || self.directory == input.directory;
@@ -87,13 +92,17 @@ impl LockedSession<'_> {
         }
         let call = calls.iter_mut().rfind(|call| !call.is_claimed && call.is_asked_by(input))?;
         call.is_claimed = true;
-        let item = call.parent.as_ref().unwrap_or(&call.id).clone();
-        Some(AskedCall { event: call.event.clone(), item, directory: call.directory.clone() })
+        Some(AskedCall { event: call.event.clone(), item: call.item().to_owned(), directory: call.directory.clone() })
     }
 
     /// Ends a reservation. Codex asks about a call again if its sandbox has made it fail.
     pub(super) fn release_call(&mut self, event: &str) {
         self.state.calls.iter_mut().filter(|call| call.event == event).for_each(|call| call.is_claimed = false);
+    }
+
+    /// Returns whether Codex's daemon names an open call by this id.
+    pub(crate) fn has_item(&self, item: &str) -> bool {
+        self.state.calls.iter().any(|call| call.item() == item)
     }
 
     pub(crate) fn has_call(&self, asked: &AskedCall) -> bool {

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::presence::DeskPresence;
+use super::presence::{DeskPresence, PresenceStage};
 use super::{AskedCall, LockedSession};
 use crate::base::time::whole_ms;
 use crate::commands::client::hook::content::ContentFilter;
@@ -172,7 +172,7 @@ impl LockedSession<'_> {
             reason: String::new(),
             is_shared: false,
             has_moved: false,
-            presence: question.last_input.map(|since| DeskPresence { since, is_at_desk: false }),
+            presence: question.desk.clone().map(|asked| DeskPresence { asked, stage: PresenceStage::NoReaction }),
         });
         id
     }
@@ -197,9 +197,8 @@ impl LockedSession<'_> {
     pub(crate) fn ask_in_terminal(&mut self, input: &HookInput<'_>, question: &AgentQuestion, reason: &str) {
         // Claude Code also sends a notification about a request that is already shown. Consumers take it for the same
         // question only directly after the move to the terminal, and the user's reaction may lie between the two.
-        let is_shown = |open: &OpenQuestion| {
-            open.stage != QuestionStage::Closed || (open.has_moved && open.presence.is_some_and(|at| at.is_at_desk))
-        };
+        let is_shown =
+            |open: &OpenQuestion| open.stage != QuestionStage::Closed || (open.has_moved && open.has_had_reaction());
         if input.name == "Notification" && self.questions().iter().any(is_shown) {
             return;
         }
