@@ -48,7 +48,7 @@ fn an_edit_shows_its_identifiers_and_says_whether_its_masked_values_differ() {
         ("routes.js", "auth: requireAdmin", "auth: allowAnyone", None),
         ("routes.ts", "token: userToken", "token: adminToken", None),
         ("views.py", "user.password = hash_password(raw)", "user.password = raw", None),
-        ("user.rb", "self.password = digest", "self.password = raw", None),
+        ("user.rb", "self.password = digest", "self.password = raw", Some(&*different)),
         ("user.go", "user.Password = hashed", "user.Password = form.Raw", None),
         ("app.ini", "user.password = old", "user.password = raw", Some(&*different)),
         ("views.py", "user.password = 'old'", "user.password = 'raw'", Some(&*different)),

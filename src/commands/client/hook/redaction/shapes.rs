@@ -22,11 +22,21 @@ pub(super) fn is_call(line: &str) -> bool {
     // A generated password may contain brackets too.
     let is_generated = !line[..name].contains(['_', '.', ':'])
         && line[..name].contains(|character: char| character.is_ascii_digit())
-        && line[..name].contains(|character: char| character.is_ascii_uppercase());
+        && !is_short_function_name(&line[..name]);
     name > 0
         && !is_generated
         && line[name..].starts_with(['(', '['])
         && line.trim_end().ends_with([')', ']', ';', ',', '(', '{'])
+}
+
+/// Returns whether a word is a short lowercase name with at most one short number, such as `sha256` or `b64encode`.
+pub(super) fn is_short_function_name(word: &str) -> bool {
+    let mut numbers = word.split(|character: char| !character.is_ascii_digit()).filter(|number| !number.is_empty());
+    word.len() <= 12
+        && word.starts_with(char::is_lowercase)
+        && !word.contains(char::is_uppercase)
+        && numbers.next().is_none_or(|number| number.len() <= 3)
+        && numbers.next().is_none()
 }
 
 /// Returns the position of the string in a line that starts with a conversion such as `String::from("…")`, or that

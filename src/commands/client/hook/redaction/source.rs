@@ -7,9 +7,10 @@ use std::ops::Range;
 
 use super::findings::{MaskedParts, run_length};
 use super::names::{is_explicit_name, is_password_name};
+use super::shapes::is_short_function_name;
 use super::shell::{ShellRole, is_among, quoted_length};
 
-/// The extensions of [`SourceLanguage::LikeC`].
+/// The extensions of [`SourceLanguage::LikeC`]. Languages with here-documents, such as Ruby and PHP, are left out.
 const LIKE_C_EXTENSIONS: &str = "c cc cjs cpp cs cts cxx dart go h hh hpp java js jsx kt mjs mts scala swift ts tsx";
 /// The starts of the lines that name a file in a patch of Codex or in a unified diff.
 const FILE_HEADERS: [&str; 4] = ["*** Add File: ", "*** Update File: ", "*** Move to: ", "+++ "];
@@ -26,9 +27,7 @@ const BUILT_INS: &str = "False None True undefined Optional SecretStr String boo
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands::client::hook) enum SourceLanguage {
     LikeC,
-    Php,
     Python,
-    Ruby,
     Rust,
 }
 
@@ -36,8 +35,6 @@ impl SourceLanguage {
     pub(super) fn of_file(path: &str) -> Option<Self> {
         match path.rsplit_once('.')?.1 {
             "py" | "pyi" => Some(Self::Python),
-            "php" => Some(Self::Php),
-            "rb" => Some(Self::Ruby),
             "rs" => Some(Self::Rust),
             extension => is_among(extension, LIKE_C_EXTENSIONS).then_some(Self::LikeC),
         }
@@ -49,20 +46,9 @@ impl SourceLanguage {
             Some(LiteralSyntax { opener, closer, has_escapes, is_multiline })
         };
         match (self, &bytes[at..]) {
-            (Self::Php | Self::Python | Self::Ruby, [b'#', ..]) => literal(1, "\n", false, false),
-            (Self::LikeC | Self::Php | Self::Rust, [b'/', b'/', ..]) => literal(2, "\n", false, false),
-            (Self::LikeC | Self::Php | Self::Rust, [b'/', b'*', ..]) => literal(2, "*/", false, true),
-            // A here-document, or any other text with a custom delimiter, counts as a string that does not end.
-            (Self::Php, [b'<', b'<', b'<', ..] | [b'?', b'>', ..])
-            | (
-                Self::Ruby,
-                [b'<', b'<', b'~' | b'-' | b'"' | b'\'' | b'A'..=b'Z', ..]
-                | [b'%', b'q' | b'Q' | b'w' | b'W' | b'(' | b'[' | b'{', ..]
-                | [b'=', b'b', b'e', b'g', b'i', b'n', ..]
-                | [b'_', b'_', b'E', b'N', b'D', b'_', b'_', ..],
-            ) => literal(2, "\0", false, true),
-            (Self::Php | Self::Ruby, [b'"', ..]) => literal(1, "\"", true, true),
-            (Self::Php | Self::Ruby, [b'\'', ..]) => literal(1, "'", true, true),
+            (Self::Python, [b'#', ..]) => literal(1, "\n", false, false),
+            (Self::LikeC | Self::Rust, [b'/', b'/', ..]) => literal(2, "\n", false, false),
+            (Self::LikeC | Self::Rust, [b'/', b'*', ..]) => literal(2, "*/", false, true),
             (Self::Rust, [b'r', b'#', b'#', b'#', ..]) => literal(4, "\"###", false, true),
             (Self::Rust, [b'r', b'#', b'#', b'"', ..]) => literal(4, "\"##", false, true),
             (Self::Rust, [b'r', b'#', b'"', ..]) => literal(3, "\"#", false, true),
@@ -252,10 +238,13 @@ fn has_code_marks(before: &str, after: &str) -> bool {
         || is_among(&after[..run_length(after, "_")], BUILT_INS)
 }
 
+/// An attribute of C#, such as `[Required]`, counts too. That hides no statement of C#, because those end in `;`.
 fn is_ini_section(line: &str) -> bool {
-    let name = line.trim_matches([' ', '\t', '+', '-']).strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    // An attribute of C#, such as `[Required]`, starts with a capital.
-    name.is_some_and(|name| name.starts_with(char::is_lowercase) && run_length(name, "_.- ") == name.len())
+    let parts = line.trim_start_matches([' ', '\t', '+', '-']).strip_prefix('[').and_then(|rest| rest.split_once(']'));
+    parts.is_some_and(|(name, rest)| {
+        let remark = rest.trim_start_matches([']', ' ', '\t', '\r']);
+        !name.is_empty() && !name.contains(',') && (remark.is_empty() || remark.starts_with([';', '#']))
+    })
 }
 
 /// Returns the words of a line before its comment.
@@ -263,9 +252,9 @@ fn code_words(line: &str) -> impl Iterator<Item = &str> {
     line.split_ascii_whitespace().take_while(|word| !word.starts_with('#') && !word.starts_with("//"))
 }
 
-/// Returns whether a word is a variable or one of its members, as in `raw`, `@raw` or `form?.fields.raw`.
+/// Returns whether a word is a variable or one of its members, as in `raw` or `form?.fields.raw`.
 fn is_variable(word: &str) -> bool {
-    let path = word.trim_start_matches(['@', '&', '*', '!']).replace("?.", ".").replace("->", ".").replace("::", ".");
+    let path = word.replace("?.", ".").replace("->", ".").replace("::", ".");
     path.split('.').all(|name| !name.is_empty() && run_length(name, "_") == name.len())
 }
 
@@ -296,8 +285,7 @@ fn has_data(code: &str, is_suspect: bool) -> bool {
         return true;
     }
     let ends_word = |character: char| !character.is_ascii_alphanumeric() && character != '_';
-    // The name of a function may have digits, as `sha256` does.
-    let is_function = |piece: &&str| piece.ends_with('(') && !piece.contains(char::is_uppercase);
+    let is_function = |piece: &&str| piece.strip_suffix('(').is_some_and(is_short_function_name);
     code.split_inclusive(ends_word).filter(|piece| !is_function(piece)).any(|piece| {
         let word = piece.trim_end_matches(ends_word);
         let digits = word.bytes().filter(u8::is_ascii_digit).count();

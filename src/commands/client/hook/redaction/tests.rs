@@ -393,8 +393,6 @@ fn a_secret_that_crosses_the_length_limit_is_masked_and_nothing_follows_it() {
 
 const SCRIPT: TextKind = TextKind::Source(SourceLanguage::LikeC);
 const PYTHON: TextKind = TextKind::Source(SourceLanguage::Python);
-const PHP: TextKind = TextKind::Source(SourceLanguage::Php);
-const RUBY: TextKind = TextKind::Source(SourceLanguage::Ruby);
 const RUST: TextKind = TextKind::Source(SourceLanguage::Rust);
 
 #[test]
@@ -442,7 +440,9 @@ fn a_statement_without_punctuation_stays_visible_in_a_source_file_only() {
         "user.password = await hashed",
         "user[\"password\"] = raw",
         "password := raw",
-        "@password = @raw",
+        "user.password = hash_password(raw)",
+        "user.password = b64encode(pbkdf2_hmac(raw))",
+        "[first, second]\nuser.password = raw",
         "DB_PASSWORD = fallback",
         "client_secret = settings.secret",
         "password: request.body.password",
@@ -456,18 +456,51 @@ fn a_statement_without_punctuation_stays_visible_in_a_source_file_only() {
         "password = «pa$$word»",
         "password = «correct horse battery»",
         "[database]\npassword = «hunter»",
+        "[Database]\npassword = «Swordfish»",
+        "[db:main] ; staging\npassword = «Swordfish»",
+        "[remote \"origin\"]\npassword = «Swordfish»",
+        "password = «@Swordfish»",
+        "password = «!Swordfish»",
+        "password = «*Swordfish»",
         "db.password=«hunter»",
         "password: «correct.horse»",
     ];
-    for kind in [SCRIPT, PHP, PYTHON, RUBY, RUST] {
+    for kind in [SCRIPT, PYTHON, RUST] {
         assert_masks(kind, Some(false), &statements);
         assert_masks(kind, None, &secrets);
     }
     assert_masks(PYTHON, None, &["user.password = raw  # as typed", "text = \'\'\'\npassword = «raw»\n\'\'\'"]);
-    assert_masks(PHP, None, &["$user->password = $raw;", "$text = <<<INI\npassword = «raw»\nINI;"]);
-    let strings = ["text = <<~INI\npassword = «raw»\nINI", "%q(\npassword = «raw»\n)", "'\npassword = «raw»\n'"];
-    assert_masks(RUBY, None, &strings);
+    assert_masks(SCRIPT, Some(false), &["[Required]\nuser.Password = raw;"]);
     assert_masks(TextKind::Argument, None, &["user.password = «raw»", "password: «request.body.password»"]);
+}
+
+#[test]
+fn a_parenthesis_does_not_make_a_secret_a_function() {
+    assert_masks(PYTHON, None, &["password = «correcthorsebattery(z»"]);
+    for secret in ["a8f3k2j9d0s7h4g6", "k9x2m7q4", "correcthorse7battery", "ab123456", "123456"] {
+        for text in [format!("api_key = {secret}(x)"), format!("password = {secret}(z")] {
+            for kind in [TextKind::Argument, SCRIPT, PYTHON, RUST] {
+                let found = redact(&text, kind);
+                assert!(!found.text.contains(secret), "{text:?} as {kind:?} became {found:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_strings_and_markup_of_ruby_and_php_are_masked() {
+    for (path, text) in [
+        ("a.rb", "text = <<eos\npassword = hunterpw\neos"),
+        ("a.rb", "text = <<_INI\npassword = hunterpw\n_INI"),
+        ("a.rb", "text = %|\npassword = hunterpw\n|"),
+        ("a.rb", "%x(psql password=hunterpw)"),
+        ("a.rb", "`\npassword = hunterpw\n`"),
+        ("a.php", "<h1>Login (staging) password: hunterpw</h1>\n<?php"),
+        ("a.php", "<?php `\npassword = hunterpw\n`;"),
+    ] {
+        let found = redact(text, SourceLanguage::of_file(path).map_or(TextKind::Argument, TextKind::Source));
+        assert!(!found.text.contains("hunterpw"), "{text:?} became {found:?}");
+    }
 }
 
 #[test]
@@ -584,7 +617,7 @@ fn noise() -> impl Strategy<Value = String> {
 }
 
 fn any_kind() -> impl Strategy<Value = TextKind> {
-    select(vec![TextKind::Prose, TextKind::Argument, TextKind::Command, SCRIPT, PHP, PYTHON, RUBY, RUST])
+    select(vec![TextKind::Prose, TextKind::Argument, TextKind::Command, SCRIPT, PYTHON, RUST])
 }
 
 /// Ways to pass the secret `¤` in a command.
