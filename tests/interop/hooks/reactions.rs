@@ -21,7 +21,8 @@ fn start(setup: &Setup, program: &str, prompt_hook: &str) -> SimulatedAgent {
 /// Returns the values of `at_desk` that have been reported for the first question.
 fn reports(setup: &Setup) -> Vec<bool> {
     let events = setup.events();
-    let question = events.iter().find(|event| event["type"] == "attention.requested").unwrap();
+    let question =
+        events.iter().find(|event| event["type"] == "attention.requested" && event["session"] == "s").unwrap();
     let reports = events.iter().filter(|event| event["type"] == PRESENCE && event["subject"] == question["id"]);
     reports.map(|event| event["data"]["at_desk"].as_bool().unwrap()).collect()
 }
@@ -41,8 +42,8 @@ fn only_a_key_after_a_question_in_the_terminal_is_a_reaction() {
         agent.press_key();
         wait_until("the reaction is reported", || reports(&setup) == [true]);
         assert_eq!(setup.events().last().unwrap()["capture"], "metadata");
-        // The key has approved a command, so leaving afterwards is no reason to ring.
-        agent.start_command();
+        // The key has approved a command, so leaving afterwards is no reason to ring, even if no hook reports its end.
+        agent.run_command(4);
         agent.set_idle(600);
         thread::sleep(MONITOR_TIME);
         assert_eq!(reports(&setup), [true], "{name}");
@@ -98,6 +99,9 @@ fn input_that_starts_no_command_only_puts_the_notification_off() {
     // This is how a focus report or the terminal's reply to a query looks.
     agent.set_idle(0);
     wait_until("the input is reported", || reports(&setup) == [true]);
+    // Another hook is no command.
+    let other = json!({"hook_event_name": "PermissionRequest", "session_id": "other", "tool_name": "Bash"});
+    agent.start_hook(&other, "--wait=3s").expect_no_decision("no answer arrived");
     agent.set_idle(31);
     wait_until("the absence is reported", || reports(&setup) == [true, false]);
     agent.set_idle(0);
@@ -116,6 +120,7 @@ fn one_command_counts_as_the_answer_to_only_one_of_two_questions() {
     agent.press_key();
     agent.start_command();
     wait_until("the reaction is reported", || reports(&setup) == [true]);
+    thread::sleep(MONITOR_TIME);
     agent.set_idle(31);
     wait_until("the absence is reported", || setup.events().last().unwrap()["data"]["at_desk"] == false);
     let events = setup.events();

@@ -72,8 +72,17 @@ impl SimulatedAgent {
     pub(super) fn press_key(&mut self) {
         let done = self.directory.join(format!("key{}", fs::read_dir(&self.directory).unwrap().count()));
         writeln!(self.terminal.stdin.as_mut().unwrap()).unwrap();
-        writeln!(self.commands, "read -r line < \"$(cat terminal)\"; touch '{}'", done.display()).unwrap();
+        // The hooks take a child process for an approved command, unless it looks like a hook.
+        let read = format!("read -r line < \"$(cat terminal)\"; touch '{}' # hook codex .", done.display());
+        writeln!(self.commands, "{read}").unwrap();
         wait_until("the agent has read the key", || done.exists());
+    }
+
+    /// Runs a command for this many seconds.
+    pub(super) fn run_command(&mut self, seconds: u32) {
+        let done = self.directory.join(format!("command{}", fs::read_dir(&self.directory).unwrap().count()));
+        writeln!(self.commands, "sleep {seconds}; touch '{}'", done.display()).unwrap();
+        wait_until("the command has ended", || done.exists());
     }
 
     /// Starts a command that runs until the terminal is closed.

@@ -54,12 +54,12 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             send();
         }
         let (mut was_gone, mut client) = (false, KnownClient::default());
-        let mut terminals = None;
+        let mut desk = None;
         loop {
             thread::sleep(interval);
             let mut session = files.lock(false)?;
             session.end_failed_runs(policy.events());
-            report_presence(&mut session, &mut terminals, command);
+            report_presence(&mut session, &mut desk, command);
             // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
             let is_gone = is_gone(&session, &mut client);
             if is_gone && was_gone {
@@ -77,21 +77,29 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     })
 }
 
-/// Reports whether the user has reacted to the open questions. `terminals` is kept while there are any.
-fn report_presence(session: &mut LockedSession<'_>, terminals: &mut Option<AgentTerminals>, command: &HookCommand) {
+/// What the monitor keeps between its checks while a question is open.
+struct DeskWatch {
+    terminals: AgentTerminals,
+    children: Vec<u32>,
+}
+
+/// Reports whether the user has reacted to the open questions.
+fn report_presence(session: &mut LockedSession<'_>, desk: &mut Option<DeskWatch>, command: &HookCommand) {
     let Some(processes) = session.processes().filter(|_| session.watches_presence()) else {
-        *terminals = None;
+        *desk = None;
         return;
     };
-    if let Some(last_input) = terminals.get_or_insert_with(|| AgentTerminals::of_session(processes)).last_input() {
-        session.report_presence(last_input, command.away_after.unwrap_or(AWAY_AFTER));
+    let desk = desk
+        .get_or_insert_with(|| DeskWatch { terminals: AgentTerminals::of_session(processes), children: Vec::new() });
+    if let Some(last_input) = desk.terminals.last_input() {
+        session.report_presence(last_input, command.away_after.unwrap_or(AWAY_AFTER), &mut desk.children);
     }
 }
 
-/// Saves a session if it has new events, and returns whether it has. A monitor can outlive an upgrade, and saving
-/// discards what only the newer hooks can read.
+/// Saves a session if it has changed, and returns whether it has new events. A monitor can outlive an upgrade, and
+/// saving discards what only the newer hooks can read.
 fn save_events(session: &mut LockedSession<'_>) -> io::Result<bool> {
-    Ok(session.has_unsaved_events() && !session.save()?.events.is_empty())
+    Ok(session.needs_saving() && !session.save()?.events.is_empty())
 }
 
 /// Returns whether a session has lost its agent, or waits for an answer that no terminal can give. Codex's daemon

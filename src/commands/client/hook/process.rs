@@ -84,7 +84,7 @@ impl AgentProcess {
     }
 
     pub(super) fn children(&self) -> Vec<u32> {
-        table::children(self.process.identity.pid)
+        children_except_hooks(self.process.identity.pid)
     }
 
     pub(super) fn into_session_processes(self) -> SessionProcesses {
@@ -108,7 +108,7 @@ impl SessionProcesses {
     }
 
     pub(super) fn children(&self) -> Vec<u32> {
-        table::children(self.agent.pid)
+        children_except_hooks(self.agent.pid)
     }
 
     pub(super) fn has_agent_exited(&self) -> bool {
@@ -122,6 +122,13 @@ impl SessionProcesses {
         }
         self.has_clients && known.0.is_none()
     }
+}
+
+/// Returns the ids of an agent's child processes that do not run `aep-relay hook`.
+fn children_except_hooks(agent: u32) -> Vec<u32> {
+    let hooks = CodingAgent::ALL.map(|agent| format!(" hook {} ", agent.name()));
+    let is_hook = |child: &ProcessEntry| hooks.iter().any(|words| child.arguments.join(" ").contains(words));
+    table::children(agent).into_iter().filter(|child| !is_hook(child)).map(|child| child.identity.pid).collect()
 }
 
 /// Returns whether a command line starts the agent, directly or through a JavaScript runtime.

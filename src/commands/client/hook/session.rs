@@ -97,7 +97,7 @@ impl SessionFiles {
             source: Some(self.source.clone()),
             ..HookState::default()
         });
-        Ok(LockedSession { files: self, file, saved, state, events: Vec::new() })
+        Ok(LockedSession { files: self, file, saved, state, events: Vec::new(), is_changed: false })
     }
 
     /// Takes the listener's lock, or returns `None` if a listener is running.
@@ -201,6 +201,8 @@ pub(super) struct LockedSession<'a> {
     state: HookState,
     /// Events that have a position and must be saved before the lock is released.
     events: Vec<String>,
+    /// Whether the monitor has changed the state without adding an event.
+    is_changed: bool,
 }
 
 impl LockedSession<'_> {
@@ -216,8 +218,8 @@ impl LockedSession<'_> {
         Ok(SavedEvents { events, is_stored: stored.is_ok() })
     }
 
-    pub(super) const fn has_unsaved_events(&self) -> bool {
-        !self.events.is_empty()
+    pub(super) const fn needs_saving(&self) -> bool {
+        self.is_changed || !self.events.is_empty()
     }
 
     fn write_state(&mut self) -> io::Result<()> {

@@ -61,10 +61,13 @@ pub(super) fn in_terminals() -> Vec<ProcessEntry> {
     own.map(with_details).filter(has_terminal).collect()
 }
 
-/// Returns the ids of a process's children.
-pub(super) fn children(parent: u32) -> Vec<u32> {
-    let all = if is_linux() { read_all_stats().collect() } else { run_ps(&["-x"]).unwrap_or_default() };
-    all.into_iter().filter(|entry| entry.parent == parent).map(|entry| entry.identity.pid).collect()
+/// Returns the children of a process.
+pub(super) fn children(parent: u32) -> Vec<ProcessEntry> {
+    let is_child = |entry: &ProcessEntry| entry.parent == parent;
+    if !is_linux() {
+        return run_ps(&["-x"]).unwrap_or_default().into_iter().filter(is_child).collect();
+    }
+    read_all_stats().filter(is_child).map(with_details).collect()
 }
 
 fn read_all_stats() -> impl Iterator<Item = ProcessEntry> {

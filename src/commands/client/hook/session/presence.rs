@@ -3,6 +3,7 @@
 //! Input is no proof of an answer: it can be a key for another question, a focus report, or the terminal's reply to a
 //! query, which Gemini CLI sends every minute. So input only puts the notification off until the user has left again.
 
+use std::mem;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,8 @@ pub(super) struct DeskPresence {
 pub(super) enum PresenceStage {
     NoReaction,
     AtDesk,
+    /// The agent has started a process after the reaction, so the user has probably approved it.
+    Approved,
     /// The user has left without an answer. `notify` reports a question once, so later input does not matter.
     Left,
 }
@@ -33,6 +36,10 @@ pub(super) enum PresenceStage {
 impl OpenQuestion {
     pub(super) fn has_had_reaction(&self) -> bool {
         self.presence.as_ref().is_some_and(|presence| presence.stage != PresenceStage::NoReaction)
+    }
+
+    fn set_presence_stage(&mut self, stage: PresenceStage) {
+        self.presence.iter_mut().for_each(|presence| presence.stage = stage);
     }
 
     /// Returns the state of the desk when the question was asked, if it is shown as waiting and is at this `stage`.
@@ -50,41 +57,45 @@ impl LockedSession<'_> {
     }
 
     /// Adds an event for each question to which the user has reacted, and another once the user has left it
-    /// unanswered for `away_after`.
-    pub(crate) fn report_presence(&mut self, last_input: SystemTime, away_after: Duration) {
-        if last_input.elapsed().is_ok_and(|idle| idle >= away_after) {
-            for id in self.questions_without_answer() {
-                self.set_presence(&id, PresenceStage::Left);
-            }
-        }
-        let has_reaction = |open: &&OpenQuestion| {
-            open.desk_if(PresenceStage::NoReaction).is_some_and(|asked| last_input > asked.last_input)
-        };
-        for id in self.questions().iter().filter(has_reaction).map(|open| open.id.clone()).collect::<Vec<_>>() {
-            self.set_presence(&id, PresenceStage::AtDesk);
-        }
+    /// unanswered for `away_after`. `children` keeps the agent's child processes from one call to the next.
+    pub(crate) fn report_presence(&mut self, last_input: SystemTime, away_after: Duration, children: &mut Vec<u32>) {
+        let reacted = self.ids_at(PresenceStage::NoReaction, |asked| last_input > asked.last_input);
+        reacted.iter().for_each(|id| self.set_presence(id, PresenceStage::AtDesk));
+        self.note_approvals(children);
+        let is_away = last_input.elapsed().is_ok_and(|idle| idle >= away_after);
+        let left = self.ids_at(PresenceStage::AtDesk, |_| is_away);
+        left.iter().for_each(|id| self.set_presence(id, PresenceStage::Left));
     }
 
-    /// Returns the ids of the questions that have had a reaction, but no sign of an answer. Agents do not report an
-    /// approval in their terminal until the command has ended, so each new child process counts as one.
-    fn questions_without_answer(&self) -> Vec<String> {
-        let mut children = None;
-        let mut unanswered = Vec::new();
-        for open in self.questions() {
-            let Some(asked) = open.desk_if(PresenceStage::AtDesk) else { continue };
-            // Claude Code can take an answer in its terminal while the hook still waits.
-            let blocks_agent = open.stage == QuestionStage::Published && self.files.agent != CodingAgent::ClaudeCode;
-            if !open.is_shared && !blocks_agent {
-                let read = || self.processes().map(SessionProcesses::children).unwrap_or_default();
-                let children = children.get_or_insert_with(read);
-                if let Some(index) = children.iter().position(|child| !asked.children.contains(child)) {
-                    children.remove(index);
-                    continue;
-                }
-            }
-            unanswered.push(open.id.clone());
+    /// Returns the ids of the waiting questions that are at this `stage` and meet a `condition`.
+    fn ids_at(&self, stage: PresenceStage, condition: impl Fn(&DeskState) -> bool) -> Vec<String> {
+        let found = self.questions().iter().filter(|open| open.desk_if(stage).is_some_and(&condition));
+        found.map(|open| open.id.clone()).collect()
+    }
+
+    /// Takes each new child process of the agent for the approval of one question that has had a reaction. Agents do
+    /// not report an approval in their terminal until the command has ended, and Codex may not even then.
+    fn note_approvals(&mut self, children: &mut Vec<u32>) {
+        // Claude Code can take an answer in its terminal while the hook still waits.
+        let hook_blocks_agent = self.files.agent != CodingAgent::ClaudeCode;
+        let may_be_approved = |open: &OpenQuestion| {
+            let is_certainly_open = open.is_shared || (hook_blocks_agent && open.stage == QuestionStage::Published);
+            !is_certainly_open && open.desk_if(PresenceStage::AtDesk).is_some()
+        };
+        if !self.questions().iter().any(may_be_approved) {
+            return;
         }
-        unanswered
+        // A child that is seen only once may be any hook. A command that short is closed by its own hook.
+        let earlier = mem::replace(children, self.processes().map(SessionProcesses::children).unwrap_or_default());
+        for child in earlier.into_iter().filter(|child| children.contains(child)) {
+            let is_new = |open: &OpenQuestion| open.presence.iter().all(|at| !at.asked.children.contains(&child));
+            let questions = &mut self.state.questions;
+            if let Some(open) = questions.iter_mut().find(|open| may_be_approved(open) && is_new(open)) {
+                open.set_presence_stage(PresenceStage::Approved);
+                questions.iter_mut().flat_map(|open| &mut open.presence).for_each(|at| at.asked.children.push(child));
+                self.is_changed = true;
+            }
+        }
     }
 
     /// Adds the event that says that the user has reacted to a question, unless it has been added.
@@ -96,7 +107,7 @@ impl LockedSession<'_> {
 
     fn set_presence(&mut self, id: &str, stage: PresenceStage) {
         let Some(open) = self.question_mut(id) else { return };
-        open.presence.iter_mut().for_each(|presence| presence.stage = stage);
+        open.set_presence_stage(stage);
         let event = open.event_about(PRESENCE, format!(r#"{{"at_desk":{}}}"#, stage == PresenceStage::AtDesk));
         // A relay removes the payload of an unknown type for consumers below the event's level.
         let capture = if event.capture == "none" { "none" } else { "metadata" };
