@@ -42,8 +42,13 @@ fn only_a_key_after_a_question_in_the_terminal_is_a_reaction() {
         agent.press_key();
         wait_until("the reaction is reported", || reports(&setup) == [true]);
         assert_eq!(setup.events().last().unwrap()["capture"], "metadata");
-        // The key has approved a command, so leaving afterwards is no reason to ring, even if no hook reports its end.
-        agent.run_command(4);
+        // The key has approved a command, so leaving afterwards is no reason to ring. Codex may not report its end.
+        if name == "codex" {
+            agent.run_command(4);
+        } else {
+            agent.start_command();
+            thread::sleep(MONITOR_TIME);
+        }
         agent.set_idle(600);
         thread::sleep(MONITOR_TIME);
         assert_eq!(reports(&setup), [true], "{name}");
@@ -96,12 +101,17 @@ fn input_that_starts_no_command_only_puts_the_notification_off() {
     let mut agent = start(&setup, "gemini", "BeforeAgent");
     agent.start_command();
     agent.run(&hook("Notification", json!({"notification_type": "ToolPermission", "message": "Confirm"})));
+    // A process that starts before the input is no approved command.
+    agent.start_command();
+    thread::sleep(MONITOR_TIME);
     // This is how a focus report or the terminal's reply to a query looks.
     agent.set_idle(0);
     wait_until("the input is reported", || reports(&setup) == [true]);
     // Another hook is no command.
     let other = json!({"hook_event_name": "PermissionRequest", "session_id": "other", "tool_name": "Bash"});
     agent.start_hook(&other, "--wait=3s").expect_no_decision("no answer arrived");
+    // Neither is a process that ends without closing the question.
+    agent.run_command(4);
     agent.set_idle(31);
     wait_until("the absence is reported", || reports(&setup) == [true, false]);
     agent.set_idle(0);
@@ -126,4 +136,22 @@ fn one_command_counts_as_the_answer_to_only_one_of_two_questions() {
     let events = setup.events();
     assert_eq!(events.last().unwrap()["subject"], events[2]["id"]);
     assert_eq!(reports(&setup), [true]);
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn the_late_approval_of_a_reported_question_does_not_silence_the_next() {
+    let setup = Setup::new("codex");
+    let mut agent = start(&setup, "codex", "UserPromptSubmit");
+    agent.start_hook(&permission("first"), "--wait=0s").finish();
+    agent.press_key();
+    wait_until("the reaction is reported", || reports(&setup) == [true]);
+    agent.set_idle(31);
+    wait_until("the absence is reported", || reports(&setup) == [true, false]);
+    agent.start_hook(&permission("second"), "--wait=0s").finish();
+    agent.press_key();
+    agent.run_command(4);
+    agent.set_idle(31);
+    wait_until("the second absence is reported", || setup.events().last().unwrap()["data"]["at_desk"] == false);
+    assert_eq!(setup.types()[4..], ["attention.requested", PRESENCE, PRESENCE]);
 }

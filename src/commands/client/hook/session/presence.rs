@@ -27,8 +27,8 @@ pub(super) struct DeskPresence {
 pub(super) enum PresenceStage {
     NoReaction,
     AtDesk,
-    /// The agent has started a process after the reaction, so the user has probably approved it.
-    Approved,
+    /// The agent has started the process with this id after the reaction, so the user has probably approved it.
+    Approved(u32),
     /// The user has left without an answer. `notify` reports a question once, so later input does not matter.
     Left,
 }
@@ -38,22 +38,25 @@ impl OpenQuestion {
         self.presence.as_ref().is_some_and(|presence| presence.stage != PresenceStage::NoReaction)
     }
 
-    fn set_presence_stage(&mut self, stage: PresenceStage) {
-        self.presence.iter_mut().for_each(|presence| presence.stage = stage);
+    /// Returns whether consumers show the question as waiting.
+    fn is_shown(&self) -> bool {
+        self.is_unanswered() && self.stage != QuestionStage::Queued
     }
 
     /// Returns the state of the desk when the question was asked, if it is shown as waiting and is at this `stage`.
     fn desk_if(&self, stage: PresenceStage) -> Option<&DeskState> {
-        let is_shown = self.is_unanswered() && self.stage != QuestionStage::Queued;
-        self.presence.as_ref().filter(|presence| is_shown && presence.stage == stage).map(|presence| &presence.asked)
+        self.presence
+            .as_ref()
+            .filter(|presence| self.is_shown() && presence.stage == stage)
+            .map(|presence| &presence.asked)
     }
 }
 
 impl LockedSession<'_> {
     /// Returns whether [`Self::report_presence`] may have something to report.
     pub(crate) fn watches_presence(&self) -> bool {
-        let stages = [PresenceStage::NoReaction, PresenceStage::AtDesk];
-        self.questions().iter().any(|open| stages.into_iter().any(|stage| open.desk_if(stage).is_some()))
+        let mut shown = self.questions().iter().filter(|open| open.is_shown());
+        shown.any(|open| open.presence.as_ref().is_some_and(|presence| presence.stage != PresenceStage::Left))
     }
 
     /// Adds an event for each question to which the user has reacted, and another once the user has left it
@@ -73,28 +76,41 @@ impl LockedSession<'_> {
         found.map(|open| open.id.clone()).collect()
     }
 
-    /// Takes each new child process of the agent for the approval of one question that has had a reaction. Agents do
-    /// not report an approval in their terminal until the command has ended, and Codex may not even then.
+    /// Takes each child process that the agent starts after a reaction for the approval of one question. Agents do not
+    /// report an approval in their terminal until the command has ended, and Codex may not even then.
     fn note_approvals(&mut self, children: &mut Vec<u32>) {
+        let agent = self.files.agent;
         // Claude Code can take an answer in its terminal while the hook still waits.
-        let hook_blocks_agent = self.files.agent != CodingAgent::ClaudeCode;
-        let may_be_approved = |open: &OpenQuestion| {
-            let is_certainly_open = open.is_shared || (hook_blocks_agent && open.stage == QuestionStage::Published);
-            !is_certainly_open && open.desk_if(PresenceStage::AtDesk).is_some()
+        let is_certainly_open = |open: &OpenQuestion| {
+            open.is_shared || (agent != CodingAgent::ClaudeCode && open.stage == QuestionStage::Published)
         };
-        if !self.questions().iter().any(may_be_approved) {
+        let is_uncertain = |open: &OpenQuestion| open.is_shown() && !is_certainly_open(open);
+        if !self.questions().iter().any(is_uncertain) {
             return;
         }
         // A child that is seen only once may be any hook. A command that short is closed by its own hook.
         let earlier = mem::replace(children, self.processes().map(SessionProcesses::children).unwrap_or_default());
-        for child in earlier.into_iter().filter(|child| children.contains(child)) {
-            let is_new = |open: &OpenQuestion| open.presence.iter().all(|at| !at.asked.children.contains(&child));
-            let questions = &mut self.state.questions;
-            if let Some(open) = questions.iter_mut().find(|open| may_be_approved(open) && is_new(open)) {
-                open.set_presence_stage(PresenceStage::Approved);
-                questions.iter_mut().flat_map(|open| &mut open.presence).for_each(|at| at.asked.children.push(child));
-                self.is_changed = true;
+        let mut lasting: Vec<u32> = earlier.iter().copied().filter(|child| children.contains(child)).collect();
+        let uncertain = self.state.questions.iter_mut().filter(|open| is_uncertain(open));
+        let presences: Vec<_> = uncertain.filter_map(|open| open.presence.as_mut()).collect();
+        lasting.retain(|child| presences.iter().all(|presence| presence.stage != PresenceStage::Approved(*child)));
+        for presence in presences {
+            let new = lasting.iter().position(|child| !presence.asked.children.contains(child));
+            match (presence.stage, new) {
+                // These children were running before the last check that found no input.
+                (PresenceStage::NoReaction, Some(_)) => presence.asked.children.clone_from(&earlier),
+                (PresenceStage::AtDesk | PresenceStage::Left, Some(index)) => {
+                    presence.stage = PresenceStage::Approved(lasting.remove(index));
+                }
+                // Other agents close the question when its command ends, so that process was something else.
+                (PresenceStage::Approved(child), _)
+                    if agent != CodingAgent::Codex && !earlier.contains(&child) && !children.contains(&child) =>
+                {
+                    presence.stage = PresenceStage::AtDesk;
+                }
+                _ => continue,
             }
+            self.is_changed = true;
         }
     }
 
@@ -107,7 +123,7 @@ impl LockedSession<'_> {
 
     fn set_presence(&mut self, id: &str, stage: PresenceStage) {
         let Some(open) = self.question_mut(id) else { return };
-        open.set_presence_stage(stage);
+        open.presence.iter_mut().for_each(|presence| presence.stage = stage);
         let event = open.event_about(PRESENCE, format!(r#"{{"at_desk":{}}}"#, stage == PresenceStage::AtDesk));
         // A relay removes the payload of an unknown type for consumers below the event's level.
         let capture = if event.capture == "none" { "none" } else { "metadata" };
