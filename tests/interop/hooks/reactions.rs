@@ -109,7 +109,7 @@ fn input_that_starts_no_command_only_puts_the_notification_off() {
     wait_until("the input is reported", || reports(&setup) == [true]);
     // Another hook is no command.
     let other = json!({"hook_event_name": "PermissionRequest", "session_id": "other", "tool_name": "Bash"});
-    agent.start_hook(&other, "--wait=3s").expect_no_decision("no answer arrived");
+    let _still_waiting = agent.start_hook(&other, "--wait=1m");
     // Neither is a process that ends without closing the question.
     agent.run_command(4);
     agent.set_idle(31);

@@ -99,8 +99,11 @@ impl LockedSession<'_> {
             match (presence.stage, new) {
                 // These children were running before the last check that found no input.
                 (PresenceStage::NoReaction, Some(_)) => presence.asked.children.clone_from(&earlier),
-                (PresenceStage::AtDesk | PresenceStage::Left, Some(index)) => {
-                    presence.stage = PresenceStage::Approved(lasting.remove(index));
+                (PresenceStage::AtDesk, Some(index)) => presence.stage = PresenceStage::Approved(lasting.remove(index)),
+                // The process may be this question's command, so it must not silence a later one.
+                (PresenceStage::Left, Some(index)) => {
+                    lasting.remove(index);
+                    continue;
                 }
                 // Other agents close the question when its command ends, so that process was something else.
                 (PresenceStage::Approved(child), _)
