@@ -88,7 +88,7 @@ fn inside_the_network_namespace() {
         let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"agent":"codex"}"#)]);
         let mut exec = start_codex(&home, &project);
         page.press("#sessions button", "question waiting");
-        page.wait_for(".question h3 a", &format!("~/{button}"));
+        page.wait_for(".question pre", &format!("Working directory: ~/{button}"));
         page.wait_for(".question .command", "touch hello.txt");
         page.wait_for(".question pre", "(Create hello.txt?)");
         assert!(!project.join("hello.txt").exists());

@@ -111,7 +111,7 @@ impl Turn {
         fs::create_dir(&project).unwrap();
         let turn = Self { codex: start_codex(home, &project), file: project.join("hello.txt") };
         page.press("#sessions button", "question waiting");
-        page.wait_for(".question h3 a", &format!("~/{name}"));
+        page.wait_for(".question pre", &format!("Working directory: ~/{name}"));
         page.wait_for(".question pre", "touch hello.txt");
         turn
     }

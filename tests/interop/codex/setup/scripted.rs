@@ -72,8 +72,6 @@ fn the_real_codex_runs_its_users_hooks_while_ours_are_changed_broken_or_removed(
         let group = json!({"hooks": [handler(format!("echo '{allow}'"))]});
         hooks["PermissionRequest"].as_array_mut().unwrap().push(group);
         hooks["PreToolUse"][0]["hooks"].as_array_mut().unwrap().push(handler("touch checked".to_owned()));
-        // `configure_codex` expects the usual number of hooks.
-        hooks.retain(|name, _| !name.starts_with("Subagent"));
         fs::write(&path, settings.to_string()).unwrap();
         configure_codex(&home, model);
         let expect_run = |case: &str| {
