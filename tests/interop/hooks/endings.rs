@@ -70,7 +70,8 @@ fn a_session_in_the_daemon_of_codex_ends_only_if_it_asks_and_no_terminal_is_left
     let resumed = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     drop(first);
     thread::sleep(MONITOR_TIME);
-    assert!(!types_of(&setup, "s").contains("session.ended"));
+    let without_presence = types_of(&setup, "s").replace(" x.aep-relay.attention.presence", "");
+    assert_eq!(without_presence, "run.started attention.requested");
     drop(resumed);
     wait_until("the session has ended", || types_of(&setup, "s").ends_with("session.ended"));
     assert_eq!(types_of(&setup, "idle"), "session.started");

@@ -167,3 +167,34 @@ fn a_session_keeps_its_source_and_numbering_across_a_rename_and_an_upgrade() {
     assert_eq!(events, [json!([first, 0]), json!([first, 1]), json!(["aep://localhost/aep-relay", 7])]);
     assert_eq!(setup.events()[2]["cause"], "start");
 }
+
+#[test]
+fn a_question_and_a_call_in_the_state_of_version_0_4_0_are_closed_after_an_upgrade() {
+    let setup = Setup::new("codex");
+    setup.run(&hook("SessionStart", json!({"source": "startup"})), &[]);
+    let state = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap().next().unwrap().unwrap();
+    let released = json!({
+        "epoch": 0, "next_seq": 7, "source": "aep://desk/agent/codex", "has_ended": false, "is_handed_over": false,
+        "run": {"id": "turn", "event": "start", "subagent": "", "transcript": null}, "subagent_runs": [],
+        "calls": [{"id": "call", "event": "requested", "tool": "Bash", "digest": ""}], "monitored": null,
+        "questions": [{
+            "id": "question", "stage": "InTerminal", "topic": "Bash", "subagent": "", "asked_ms": 1, "expires_ms": 1,
+            "answer": null, "reason": "",
+            "event": {
+                "kind": "attention.requested", "capture": "redacted", "run": "turn", "subject": null,
+                "cause": "requested", "data": ""
+            }
+        }]
+    });
+    fs::write(state.path(), released.to_string()).unwrap();
+    setup.run(&hook("PostToolUse", json!({"tool_name": "Bash", "tool_use_id": "call", "tool_response": ""})), &[]);
+    setup.run(&hook("Stop", json!({})), &[]);
+    let summary = |event: &Value| json!([event["seq"], event["type"], event["cause"]]);
+    let events: Vec<Value> = setup.events().iter().skip(1).map(summary).collect();
+    let expected = [
+        json!([7, "attention.resolved", "question"]),
+        json!([8, "tool.completed", "requested"]),
+        json!([9, "run.finished", "start"]),
+    ];
+    assert_eq!(events, expected);
+}
