@@ -6,6 +6,9 @@ use std::fmt;
 use crate::wire::json::{Value, unescape, value_at};
 use crate::wire::timestamp;
 
+/// The type of the event by which a hook reports whether the user has reacted to a question at the desk.
+pub(super) const PRESENCE: &str = "x.aep-relay.attention.presence";
+
 /// An event's position within its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventPosition {

@@ -18,7 +18,7 @@ use super::content::ContentPolicy;
 use super::delivery::BacklogDelivery;
 use super::mapping::{DraftEvent, json, text_of};
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::waiting::poll_interval;
+use super::waiting::{STOPPED, poll_interval};
 use super::{HookResult, answer, watchdog};
 use crate::commands::client::error::{LinkError, RelayRefusal, is_timeout};
 use crate::commands::client::link::RelayLink;
@@ -35,7 +35,6 @@ const SLOW_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Acknowledgements that are kept in order to repeat them when a command is retried.
 const ACKS_MAX: usize = 64;
 
-pub(super) const STOPPED: &str = "the process that receives answers has stopped";
 const WATCH_ONLY: &str = "the relay has no token, so it accepts no answers; start it with --token-file";
 
 /// Starts the session's listener unless it is running. The caller holds the session's lock.
@@ -75,7 +74,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         let is_down = !*went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout);
         // Questions last until their own wait ends if the link is silent, which says nothing about the relay, or if
         // the user is away, because the terminal's prompt would not help.
-        let is_over = is_final || (is_down && command.away_after.is_none());
+        let is_over = is_final || (is_down && !command.waits_while_away);
         let mut session = files.lock(false)?;
         // A hook whose question has not been published does not wait for the relay to return. A shared question does,
         // because the agent asks in the meantime.

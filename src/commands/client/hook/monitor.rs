@@ -22,9 +22,6 @@ use crate::commands::client::link::RelayLink;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
 
-/// Without `--wait-while-away`, the time without input after which the user has left the desk.
-const AWAY_AFTER: Duration = Duration::from_secs(30);
-
 /// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes.
 pub(super) fn processes_of(input: &HookInput<'_>) -> Option<SessionProcesses> {
     if !matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") || !input.subagent().is_empty() {
@@ -92,7 +89,7 @@ fn report_presence(session: &mut LockedSession<'_>, desk: &mut Option<DeskWatch>
     let desk = desk
         .get_or_insert_with(|| DeskWatch { terminals: AgentTerminals::of_session(processes), children: Vec::new() });
     if let Some(last_input) = desk.terminals.last_input() {
-        session.report_presence(last_input, command.away_after.unwrap_or(AWAY_AFTER), &mut desk.children);
+        session.report_presence(last_input, command.away_after, &mut desk.children);
     }
 }
 

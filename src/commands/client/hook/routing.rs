@@ -62,12 +62,14 @@ pub(super) fn route(
     if is_scripted && command.is_interactive_only {
         return QuestionRoute::Terminal(SCRIPTED);
     }
-    let Some(away_after) = command.away_after.filter(|_| !is_scripted) else { return QuestionRoute::Relay(None) };
+    if is_scripted || !command.waits_while_away {
+        return QuestionRoute::Relay(None);
+    }
     let Some((terminals, since)) = terminals.zip(last_input) else {
         return QuestionRoute::Terminal(NO_TERMINAL);
     };
     // Claude Code is reported to show its prompt while the hook waits. If it does not, the next key brings it up.
-    if input.agent != CodingAgent::ClaudeCode && since.elapsed().unwrap_or_default() < away_after {
+    if input.agent != CodingAgent::ClaudeCode && since.elapsed().unwrap_or_default() < command.away_after {
         return QuestionRoute::Terminal(AT_DESK);
     }
     QuestionRoute::Relay(Some(UserAbsence { terminals, since }))

@@ -27,6 +27,7 @@ use super::content::{ContentFilter, short_hash};
 use super::files::{self, try_lock};
 use super::mapping::{DraftEvent, HookInput, json};
 use super::{HookResult, origin, transcript};
+use crate::commands::client::attributes::PRESENCE;
 use crate::commands::client::{compose, notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
@@ -363,7 +364,7 @@ pub(super) fn severity(kind: &str) -> Option<&'static str> {
     match kind {
         "tool.failed" | "run.failed" => Some("error"),
         "tool.denied" | "attention.timeout" | "control.rejected" | "error.raised" => Some("warning"),
-        "run.cancelled" | "control.accepted" | presence::PRESENCE => Some("notice"),
+        "run.cancelled" | "control.accepted" | PRESENCE => Some("notice"),
         _ => kind.starts_with("attention.").then_some("notice"),
     }
 }

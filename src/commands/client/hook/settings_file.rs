@@ -132,7 +132,7 @@ fn handler(hook: &str, command: &HookCommand, line: &str) -> HookResult<String> 
     if matches!(hook, "PermissionRequest" | "Elicitation") {
         let timeout = agents::timeout_setting(command.agent, command.wait + command.timeout * 2 + TIMEOUT_MARGIN);
         // The agent shows this message while the hook runs.
-        let release = if command.away_after.is_some() { ", or press a key to answer here" } else { "" };
+        let release = if command.waits_while_away { ", or press a key to answer here" } else { "" };
         let status = quoted(&format!("Waiting for an answer on {}{release}", page_address(&command.url)));
         members += &format!(r#", "timeout": {timeout}, "statusMessage": {}"#, String::from_utf8(status)?);
     }

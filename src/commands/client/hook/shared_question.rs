@@ -18,8 +18,8 @@ use super::mapping::{HookInput, prose_of, text_of};
 use super::presence::DeskState;
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
-use super::session::{AskedCall, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
-use super::waiting::{poll_interval, wait_for_answer};
+use super::session::{AskedCall, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
+use super::waiting::{STOPPED, poll_interval, wait_for_answer};
 use super::{HookResult, listener, read_input, send, watchdog};
 use crate::commands::client::link::RelayLink;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
@@ -189,10 +189,7 @@ impl SharedQuestion<'_> {
         if session.has_call(&self.call) {
             session.ask_in_terminal(&self.input, &self.question, reason);
         }
-        let saved = session.save()?;
-        drop(session);
-        self.send(&saved);
-        Ok(())
+        self.save_and_send(session)
     }
 
     /// Publishes the question, and passes its answer to the daemon. Closes it if the terminal answers first.
@@ -214,7 +211,7 @@ impl SharedQuestion<'_> {
         let Ok(answer) = wait_for_answer(&self.files, &id, &mut end_elsewhere, &mut saved, || {}) else {
             self.send(&saved);
             if self.files.lock(false)?.question(&id).is_some_and(OpenQuestion::awaits_answer) {
-                self.close(&id, &QuestionEnd::HandedOver(listener::STOPPED))?;
+                self.close(&id, &QuestionEnd::HandedOver(STOPPED))?;
             }
             return self.await_answer_in_terminal(daemon, request, &id);
         };
@@ -241,6 +238,10 @@ impl SharedQuestion<'_> {
     fn close(&self, id: &str, end: &QuestionEnd<'_>) -> HookResult<()> {
         let mut session = self.files.lock(false)?;
         session.close_question(id, end);
+        self.save_and_send(session)
+    }
+
+    fn save_and_send(&self, mut session: LockedSession<'_>) -> HookResult<()> {
         let saved = session.save()?;
         drop(session);
         self.send(&saved);

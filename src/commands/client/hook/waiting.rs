@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 use super::HookResult;
 use super::session::{OpenQuestion, QuestionEnd, QuestionStage, SavedEvents, SessionFiles};
 
+/// Why a question has no answer once its listener has exited.
+pub(super) const STOPPED: &str = "the process that receives answers has stopped";
+
 /// Waits until the listener closes a question, and returns the answer as JSON.
 ///
 /// `end_elsewhere` receives whether the question is published. If it returns an end, this function closes the question
@@ -35,7 +38,7 @@ pub(super) fn wait_for_answer(
             }
             None => return Err(in_terminal("the question was closed")),
             Some(_) if files.lock_listener()?.is_some() => {
-                return Err(in_terminal("the process that receives answers has stopped"));
+                return Err(in_terminal(STOPPED));
             }
             Some(OpenQuestion { stage: QuestionStage::Published, .. }) => {
                 if let Some(notify) = on_published.take() {

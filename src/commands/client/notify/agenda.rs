@@ -6,9 +6,10 @@
 use std::collections::{HashMap, HashSet};
 
 use super::alert::{Alert, AlertKind, attribute, event_key, parse_zoned_time_ms, session_name};
-use super::presence::{PRESENCE, Presence};
+use super::presence::Presence;
 use crate::base::time::whole_ms;
 use crate::commands::client::attributes::EventAttributes;
+use crate::commands::client::attributes::PRESENCE;
 use crate::commands::client::notice;
 use crate::commands::client::question_pages::{ListedQuestion, QuestionPage};
 use crate::commands::client::tail::positions::session_key;

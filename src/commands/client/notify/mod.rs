@@ -33,6 +33,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::attributes::EventAttributes;
+use super::attributes::PRESENCE;
 use super::feed::message::GapReason;
 use super::link::RelayLink;
 use super::tail::recent::RecentEvents;
@@ -48,7 +49,6 @@ use follow::EventSink;
 use hold::HoldRequest;
 use message::HumanMessage;
 use open_questions::{ListOutcome, QuestionLister};
-use presence::PRESENCE;
 use state::StateFile;
 
 pub(super) use destination::read_secret;

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use super::agenda::{ALERT_BYTES_MAX, ALERTS_MAX};
 use super::alert::event_key;
-use super::presence::{PRESENCE, Presence};
+use super::presence::Presence;
 use crate::commands::client::attributes::EventAttributes;
+use crate::commands::client::attributes::PRESENCE;
 use crate::commands::client::error::LinkError;
 use crate::commands::client::notice;
 use crate::commands::client::question_pages::{NO_ROUTE, QuestionPage};

@@ -4,8 +4,6 @@ use super::alert::{attribute, parse_zoned_time_ms};
 use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::wire::json::Kind;
 
-pub(super) const PRESENCE: &str = "x.aep-relay.attention.presence";
-
 pub(super) struct Presence {
     pub(super) session: String,
     /// The id of the question.
@@ -17,7 +15,7 @@ pub(super) struct Presence {
 }
 
 impl Presence {
-    /// Reads an event of the type [`PRESENCE`]. Returns `None` unless it has a position and a boolean `at_desk`.
+    /// Reads an event of the type `PRESENCE`. Returns `None` unless it has a position and a boolean `at_desk`.
     pub(super) fn read(text: &str) -> Option<Self> {
         let attrs = EventAttributes::read(text);
         let at_desk = attrs.data?.member("at_desk").filter(|value| matches!(value.kind, Kind::True | Kind::False))?;

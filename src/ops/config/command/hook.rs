@@ -92,8 +92,10 @@ pub(crate) struct HookCommand {
     pub(crate) is_interactive_only: bool,
     /// How long a question waits unless a client holds it.
     pub(crate) unattended_wait: Option<Duration>,
-    /// With `--wait-while-away`: the time without terminal input after which the user counts as away.
-    pub(crate) away_after: Option<Duration>,
+    /// Whether a question waits only while the user is away from the terminal.
+    pub(crate) waits_while_away: bool,
+    /// The time without terminal input after which the user counts as away.
+    pub(crate) away_after: Duration,
     /// How long a hook may take, not counting `wait`.
     pub(crate) timeout: Duration,
     /// Environment variables whose values are masked.
@@ -138,7 +140,8 @@ impl HookCommand {
             shared_wait,
             is_interactive_only: value(given, "interactive-only").unwrap_or(false),
             unattended_wait: value(given, "wait-unattended").or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
-            away_after: value(given, "away-after").filter(|_| waits_while_away),
+            waits_while_away,
+            away_after: value(given, "away-after").unwrap_or_default(),
             timeout: value(given, "timeout").unwrap_or_default(),
             secret_variables: secret_variables.into_iter().flatten().cloned().collect(),
             keeps_pii: value(given, "keep-pii").unwrap_or(false),

@@ -9,12 +9,11 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::{LockedSession, OpenQuestion, QuestionStage};
+use crate::commands::client::attributes::PRESENCE;
 use crate::commands::client::hook::mapping::DraftEvent;
 use crate::commands::client::hook::presence::DeskState;
 use crate::commands::client::hook::process::SessionProcesses;
 use crate::ops::config::CodingAgent;
-
-pub(super) const PRESENCE: &str = "x.aep-relay.attention.presence";
 
 /// What is known about the user since a question was asked.
 #[derive(Debug, Serialize, Deserialize)]
