@@ -112,7 +112,7 @@ impl World {
             17 | 18 => self.machine.sleep(core, &mut self.random),
             19 => self.administer(peer),
             20 if self.random.chance(1, 4) => self.revoke(self.peers[peer].account),
-            _ => self.machine.turn(core, &mut self.random),
+            _ => self.machine.turn_under_load(core, &mut self.random),
         }
         self.receive();
     }

@@ -428,7 +428,7 @@ impl CursorWorld {
             _ => {
                 let core = self.random.index(self.machine.cores.len());
                 self.machine.cores[core].out.admits = Admits::Everything;
-                self.machine.turn(core, &mut self.random);
+                self.machine.turn_under_load(core, &mut self.random);
                 self.machine.check_invariants();
                 self.count_stalls();
             }

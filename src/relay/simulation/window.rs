@@ -130,7 +130,7 @@ fn replies_keep_their_order_and_a_pong_follows_the_buffering_of_all_earlier_even
             let core = setup.random.index(cores);
             let admits = setup.random.pick(&[Admits::Nothing, Admits::Little, Admits::Everything, Admits::Everything]);
             setup.machine.cores[core].out.admits = admits;
-            setup.machine.turn(core, &mut setup.random);
+            setup.machine.turn_under_load(core, &mut setup.random);
             for reply in setup.receive(client) {
                 let (id, kind) = expected.next().expect("there are more replies than requests");
                 let named = ["t", "cause", "id"].iter().find_map(|name| reply.get(name)).unwrap().to_string();

@@ -155,7 +155,7 @@ impl World {
         let (admits, room) = (self.admits(), self.admits());
         let out = &mut self.machine.cores[core].out;
         (out.admits, out.ingest_room) = (admits, room);
-        self.machine.turn(core, &mut self.random);
+        self.machine.turn_under_load(core, &mut self.random);
         self.clock = self.clock.max(self.began + self.machine.cores[core].out.now.0);
     }
 

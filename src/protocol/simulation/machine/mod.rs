@@ -39,6 +39,15 @@ pub(in crate::protocol::simulation) enum LaneEntry<M> {
     End,
 }
 
+/// Which connections an iteration writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FlushOrder {
+    Complete,
+    /// The engine shares a limited flush between audiences, so any connection may overtake another or wait for a later
+    /// iteration. A random selection in random order includes every order that the engine can choose.
+    Shared,
+}
+
 pub(crate) struct Core<P: Protocol> {
     pub(crate) protocol: P,
     pub(crate) out: SimOutbox<P::Mail>,
@@ -201,6 +210,16 @@ impl<P: Protocol> Machine<P> {
 
     /// Runs one event loop iteration, with a random amount of input and messages.
     pub(crate) fn turn(&mut self, core: usize, random: &mut Random) {
+        self.iterate(core, random, FlushOrder::Complete);
+    }
+
+    /// Like [`Self::turn`], but sometimes with a flush that writes only some connections.
+    pub(crate) fn turn_under_load(&mut self, core: usize, random: &mut Random) {
+        let order = if random.chance(1, 3) { FlushOrder::Shared } else { FlushOrder::Complete };
+        self.iterate(core, random, order);
+    }
+
+    fn iterate(&mut self, core: usize, random: &mut Random, order: FlushOrder) {
         let answers = self.background.as_ref().map(|thread| thread.borrow_mut().step(random));
         for (to, mail) in answers.into_iter().flatten() {
             self.post(usize::from(to.0), FANOUT, mail);
@@ -227,7 +246,7 @@ impl<P: Protocol> Machine<P> {
             node.work = node.protocol.on_turn(&mut node.out);
             self.dispatch(core);
         }
-        self.flush(core, random);
+        self.flush(core, random, order);
         self.report_closing(core);
         self.dispatch(core);
         self.cores[core].out.end_turn(random.chance(1, 3));
@@ -300,9 +319,14 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    fn flush(&mut self, core: usize, random: &mut Random) {
-        let conns = self.conns(core);
+    fn flush(&mut self, core: usize, random: &mut Random, order: FlushOrder) {
+        let mut conns = self.conns(core);
         let node = &mut self.cores[core];
+        if order == FlushOrder::Shared {
+            conns.sort_by_cached_key(|_| random.next());
+            conns.truncate(random.index(conns.len() + 1));
+            node.work = Work::Left;
+        }
         let mut drained = Vec::new();
         for conn in conns {
             let Some(socket) = node.out.sockets.get_mut(&conn) else { continue };
