@@ -96,8 +96,16 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Masks the value that a word announces, and returns the end of the mask.
     fn read(&mut self, word: LabelWord<'a>) -> Option<usize> {
-        let rules =
-            [Self::assignment, Self::flag, Self::program_flag, Self::phrase, Self::pair, Self::expression, Self::piped];
+        let rules = [
+            Self::assignment,
+            Self::flag,
+            Self::program_flag,
+            Self::phrase,
+            Self::pair,
+            Self::expression,
+            Self::c_declaration,
+            Self::piped,
+        ];
         let end = rules.into_iter().filter_map(|rule| rule(self, word)).max();
         let is_subcommand = is_among(word.name, "login secret put-parameter");
         let is_listed = has_program_flags(word.name) && (!is_subcommand || is_among(self.previous, PARENT_COMMANDS));
@@ -470,6 +478,22 @@ impl<'a> LabelSearch<'a, '_> {
         let extent = if rest.starts_with('>') { ValueExtent::Line } else { ValueExtent::Word };
         let is_secret = is_secret_name(word.name) && !self.is_split(word.end, start);
         is_secret.then(|| self.values.mask(start, extent, false))?
+    }
+
+    /// Handles `NAME[SIZE] = "VALUE"`, `NAME{"VALUE"}` and `string NAME("VALUE")` in C and C++.
+    fn c_declaration(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        let line = self.values.parts().line_after(word.end);
+        let value = match line.strip_prefix('[') {
+            Some(size) => size[run_length(size, "_ +")..].strip_prefix(']')?.trim_start().strip_prefix('=')?,
+            None if self.previous == "string" && line.starts_with('(') => &line[1..],
+            None => line.strip_prefix('{')?,
+        };
+        let value = value.trim_start_matches([' ', '{']);
+        let start = word.end + line.len() - value.len();
+        if !value.starts_with('"') || !is_secret_name(word.name) || self.is_split(word.end, start) {
+            return None;
+        }
+        self.values.mask(start, ValueExtent::Word, false)
     }
 
     /// Handles `NAME || "VALUE"`, `NAME string = "VALUE"` and `BasicAuth("USER", "VALUE")` in source code.

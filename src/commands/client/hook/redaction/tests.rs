@@ -137,6 +137,8 @@ fn settings_and_source_code_lose_only_their_secrets() {
         "API_KEY = (\n    \"«x»\"\n)\ntoken: str | None = \"«y»\"",
         "get(url, auth=(\"ada\", \"«x»\")); HTTPBasicAuth(user, '«y»')",
         "connect(process.env.API_KEY || '«x»')\nvar token string = \"«y»\"\n#define API_KEY \"«z»\"",
+        "char password[] = \"«x»\";\nconst char api_key[32] = \"«y»\";\nchar secret[SIZE + 1]={\"«z»\"};",
+        "std::string password{\"«x»\"};\nstd::string token(\"«y»\");",
     ];
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);
@@ -147,6 +149,7 @@ fn settings_and_source_code_lose_only_their_secrets() {
 fn ordinary_text_is_unchanged() {
     let cases = [
         "a bearer of bad tidings",
+        "char password[32];\ntoken[0] = 0;\nchar name[] = \"ada\";\nask_password(\"Your password\");",
         "Bearer tokens expire. The token is secret, and the password must change.",
         "rm -rf build 2026-12-25 127.0.0.1 größe task-runner-with-a-long-name",
         "max_tokens=100 TOKEN_FILE=ci.txt PUBLIC_KEY=abc PWD=/srv bypass=1 key=name",
